@@ -39,6 +39,7 @@ SYNONYMS = {
     "16-mixed": "mixed16", "8bit": "int8", "4bit": "int4", "1bit": "sign", "sync": "bsp", "async": "asp",
     "true": "yes", "on": "yes", "false": "no", "off": "no", "gaussian": "normal", "exp": "exponential",
     "square-root": "sqrt", "zb-h1": "zero-bubble", "collocated": "colocated", "speed": "time", "price": "cost",
+    "16bit": "int16", "2bit": "int2",
 }  # fmt: skip
 MAX_LIST_ITEMS = 2000
 P = ParamSpec("P")

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from paceline.plan.estimate.choices import Goal
 from paceline.plan.estimate.cluster import Cluster
+from paceline.plan.estimate.memory_use import memory_use
 from paceline.plan.estimate.step_time import StepEstimator
 from paceline.plan.estimate.task import Task
 from paceline.plan.pace import Pace, Quality, paces
@@ -142,12 +143,14 @@ def _by_quality(task: Task, pinned: Mapping[str, Any], quality: Quality, accepts
                 plan,
                 pace=pace,
                 time=estimator.step(plan.strategy, pace),
+                memory=memory_use(each, plan.strategy, pace),
                 efficiency=quality.efficiency(pace, plan.strategy.data),
             )
             for plan in found.plans
             for pace in (paces(quality, plan.strategy.shard) if plan.strategy.data > 1 else [plan.pace])
         ]
-        found.plans = [plan for plan in found.plans if accepts(plan, each)]
+        capacity = task.cluster.device.memory_bytes
+        found.plans = [plan for plan in found.plans if plan.memory.total <= capacity and accepts(plan, each)]
         results.append(found)
     return Ranking(_merged(results, score), score, task, tasks, quality)
 

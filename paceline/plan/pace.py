@@ -29,6 +29,10 @@ class Pace:
         """Return the compressed size of a gradient element of `width` bytes."""
         return min(float(width), BITS[self.codec] / 8)
 
+    def compresses_sum(self, shard: int) -> bool:
+        """Return whether replicas at ZeRO stage `shard` add compressed gradients among themselves, without servers."""
+        return self.codec != "none" and shard == 0 and self.when == "bsp" and self.placement == "colocated"
+
     def quorum(self, replicas: int) -> int:
         """Return the number of replicas that contribute to an update."""
         return max(1, math.floor(0.9 * replicas)) if self.when == "quorum" else replicas

@@ -200,8 +200,18 @@ def test_fsdp_within_a_pipeline_follows_the_formulas() -> None:
     assert times.compute_s == unsharded.compute_s
 
 
-@pytest.mark.parametrize("pinned", [{"shard": 0, "pipeline": 1}, {"shard": 1}, {"shard": 3, "pipeline": 2}])
-def test_a_plan_is_filtered_by_the_features_of_its_job(pinned: dict[str, int], tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("pinned", "lacking"),
+    [
+        ({"shard": 0, "pipeline": 1, "tensor": 1}, ()),
+        ({"shard": 0, "pipeline": 2, "data": 4}, ("compression between split workers with all-reduce",)),
+        ({"shard": 1}, ("servers on 2 hosts",)),
+        ({"shard": 3, "pipeline": 2}, ("compression between FSDP ranks",)),
+    ],
+)
+def test_a_plan_is_filtered_by_the_features_of_its_job(
+    pinned: dict[str, int], lacking: tuple[str, ...], tmp_path: Path
+) -> None:
     task = Task(describe(GPT), 64, cluster("a100", 8), is_for_train=True)
     found, verdicts = search(task, pinned, keep=1).plans[0], set()
     for pace in paces(Quality(64.0, codec_loss=(("int8", 0.0),)), pinned["shard"]):
@@ -210,7 +220,7 @@ def test_a_plan_is_filtered_by_the_features_of_its_job(pinned: dict[str, int], t
             (tmp_path / "job.toml").write_text(to_toml(plan, [task], "a.py:train"))
             assert set(features(plan)) <= combinations.features(jobs.load(tmp_path / "job.toml"))
         verdicts.add(tuple(missing))
-    assert verdicts == {(), ("servers on 2 hosts",) if pinned["shard"] == 1 else ("compression with all-reduce",)}
+    assert verdicts == {(), lacking}
 
 
 def test_degrees_that_contradict_the_devices_are_refused() -> None:
@@ -584,7 +594,7 @@ def test_train_refuses_each_part_of_a_plan_that_it_lacks(key: str, tmp_path: Pat
     task = Task(transformer(MOE), 64, cluster("a100", 16 if key == "devices" else 8))
     plan = search(task, {"data": task.cluster.devices, "shard": 1, "expert": 1}, keep=1).plans[0]
     if key in ("codec", "placement"):
-        whole = replace(plan.strategy, shard=0 if key == "codec" else 1)
+        whole = replace(plan.strategy, shard=3 if key == "codec" else 1)
         plan = replace(plan, pace=replace(plan.pace, **{key: BEYOND[key]}), strategy=whole)
     elif key != "devices":
         plan = replace(plan, strategy=replace(plan.strategy, **{key: BEYOND[key]}))

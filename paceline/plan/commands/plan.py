@@ -79,7 +79,7 @@ def plan(
     from paceline.plan.estimate.task import practice as find_practice
     from paceline.plan.goals import best
     from paceline.plan.pace import Quality
-    from paceline.plan.report import tables
+    from paceline.plan.report import compression_advice, tables
     from paceline.plan.report.runnable import is_supported, unsupported
     from paceline.plan.search import Plan
 
@@ -138,10 +138,11 @@ def plan(
         if not answer.found.plans:
             raise tables.no_plan_error(answer.found)
         plans = answer.found.plans[:top]
+        compressed = compression_advice.advise(plans[0], answer.task(plans[0]), pinned)
         if json_:
-            print(tables.as_json(plans, answer, trained))
+            print(tables.as_json(plans, answer, trained, compressed))
         else:
-            tables.show(plans, answer, task, trained, plain_console(150))
+            tables.show(plans, answer, task, trained, plain_console(150), compressed)
         task = answer.task(plans[0])
     if picture:
         from paceline.plan.report.plots import draw

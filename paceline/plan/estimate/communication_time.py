@@ -122,6 +122,20 @@ def all_to_all_s(cluster: Cluster, nbytes: float, ranks: Ranks) -> float:
     return busy_s + latency_s
 
 
+def compressed_sum_s(cluster: Cluster, nbytes: float, ranks: Ranks) -> tuple[float, float]:
+    """Time a sum of gradients that are compressed to `nbytes`, which a ring would have to round again at each hop.
+
+    Two ranks swap their gradients. Of more, each adds up one slice, and then sends that sum to all others.
+
+    Returns:
+        The part that can overlap the last backward pass, and the part that follows it.
+    """
+    if ranks.count == 2:
+        return all_to_all_s(cluster, 2 * nbytes, ranks), 0.0
+    slices_s = all_to_all_s(cluster, nbytes, ranks)
+    return slices_s, slices_s
+
+
 def ring_pass_s(cluster: Cluster, nbytes: float, ranks: Ranks) -> float:
     """Time one rotation of `nbytes` in total around a single ring, as in ring attention."""
     if ranks.count <= 1:

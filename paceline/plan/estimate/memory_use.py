@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from paceline.costs.codecs import FEEDBACK_BYTES
 from paceline.plan.estimate.block_time import expert_load
 from paceline.plan.estimate.communication_time import BUCKET_BYTES
 from paceline.plan.estimate.pipeline_stages import Stage, local_params, make_stages, peak_stages
@@ -11,6 +12,7 @@ from paceline.plan.estimate.strategy import Strategy
 from paceline.plan.estimate.task import Task
 from paceline.plan.models.description import Description
 from paceline.plan.models.transformer import Transformer
+from paceline.plan.pace import SYNCHRONOUS, Pace
 
 CONTEXT_BYTES = 2e9
 """Memory taken by the driver, libraries and communication buffers before any tensor is allocated."""
@@ -18,7 +20,7 @@ CONTEXT_BYTES = 2e9
 
 class MemoryUse(NamedTuple):
     """Bytes on one device of `stage`. `buffers` are temporaries (gathered weights, logit gradients, attention scores),
-    and `margin` allows for fragmentation."""
+    and `margin` allows for fragmentation. `gradients` includes the error feedback of a compressed sum."""
 
     stage: str
     weights: float
@@ -39,9 +41,9 @@ class MemoryUse(NamedTuple):
         return {kind: value for kind, value in self._asdict().items() if kind != "stage"}
 
 
-def memory_use(task: Task, plan: Strategy) -> MemoryUse:
+def memory_use(task: Task, plan: Strategy, pace: Pace = SYNCHRONOUS) -> MemoryUse:
     """Return the fullest stage's memory (activations: Korthikanti et al. 2022; state: Rajbhandari et al. 2020)."""
-    return max((stage_memory(task, plan, stage) for stage in peak_stages(task.model, plan)), key=_total)
+    return max((stage_memory(task, plan, stage, pace) for stage in peak_stages(task.model, plan)), key=_total)
 
 
 def by_stage(task: Task, plan: Strategy) -> list[MemoryUse]:
@@ -52,10 +54,12 @@ def _total(use: MemoryUse) -> float:
     return use.total
 
 
-def stage_memory(task: Task, plan: Strategy, stage: Stage) -> MemoryUse:
+def stage_memory(task: Task, plan: Strategy, stage: Stage, pace: Pace = SYNCHRONOUS) -> MemoryUse:
     on_device = local_params(task.model, plan, stage)
     weight, *others = task.states
     gradient, master, state = (width * on_device.trained for width in others)
+    if pace.compresses_sum(plan.shard):
+        gradient += FEEDBACK_BYTES * on_device.trained
     whole, part = on_device.total, on_device.sharded(plan)
     kept, logits, buffers = _activations(task, plan, stage)
     if plan.shard == 3:  # one layer's weights and gradients, and the next one's weights; at most all weights

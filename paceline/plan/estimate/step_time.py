@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
-from paceline.costs import pipeline
+from paceline.costs import codecs, pipeline
 from paceline.costs.units import Count, Seconds
 from paceline.plan.estimate import block_time
 from paceline.plan.estimate import communication_time as comm
@@ -243,6 +243,9 @@ class StepEstimator:
         backward_s = layers * block.total_s - forward_s
         if pace.placement == "dedicated":
             return self._exposed(self._servers_s(plan, pace, held), forward_s + backward_s)
+        if pace.compresses_sum(plan.shard):
+            terms_s, after_s = self._compressed_sum_s(plan, pace, held)
+            return self._exposed(terms_s, backward_s) + after_s
         gradients_s, weights_s = self._rings_s(plan, pace, layers, held)
         if plan.shard == 0:
             return self._exposed(2 * gradients_s, backward_s)
@@ -270,6 +273,18 @@ class StepEstimator:
 
         sent = 1.0 if plan.shard == 3 else held.trained
         return gather_s(pace.coded_bytes(self._gradient_width) * held.trained), gather_s(self.task.width * sent)
+
+    @cached_by("tensor", "pipeline", "data", "context", "expert", "layers")
+    def _compressed_sum_s(self, plan: Strategy, pace: Pace, held: LocalParams | None) -> tuple[float, float]:
+        """Time a compressed sum: the transfers that can overlap the last backward pass, and all else."""
+        held = held or max_local_params(self.task.model, plan)
+        elements = round(held.total * held.trained)
+        nbytes = min(codecs.dense(Count(elements), cast(codecs.Codec, pace.codec)), elements * self._gradient_width)
+        ranks = comm.strided(self.cluster, plan.data * plan.context, plan.tensor)
+        terms_s, sums_s = comm.compressed_sum_s(self.cluster, nbytes, ranks)
+        # The codec reads each gradient and one residual, and writes the other residual and the sum.
+        coding_s = self.cluster.moved_s(elements * (2 * self._gradient_width + codecs.FEEDBACK_BYTES))
+        return terms_s / pace.every, (sums_s + coding_s) / pace.every
 
     @cached_by("tensor", "pipeline", "data", "context", "expert", "layers")
     def _replicated_s(self, plan: Strategy, pace: Pace, held: LocalParams | None) -> float:

@@ -104,13 +104,14 @@ def _precision(tasks: Sequence[Task]) -> str:
 def _exchange(plan: Plan, task: Task) -> dict[str, Any]:
     """Choose all-reduce for synchronous unsharded plans, and parameter servers otherwise."""
     pace, overlaps = plan.pace, task.practice.data_overlap
+    codec = CODECS.get(pace.codec, pace.codec)
     if pace.placement == "dedicated":
         servers: Any = {"count": plan.strategy.data, "placement": "dedicated"}
     elif not runnable.on_servers(plan):
-        return {"via": "allreduce", "overlap": "push" if overlaps else "none"}
+        return {"via": "allreduce", "overlap": "push" if overlaps else "none", "codec": codec}
     else:
         servers = "colocated"
-    return {"servers": servers, "overlap": "full" if overlaps else "none", "codec": CODECS.get(pace.codec, pace.codec)}
+    return {"servers": servers, "overlap": "full" if overlaps else "none", "codec": codec}
 
 
 def changed_settings(job: jobs.Job) -> dict[str, Any]:

@@ -22,6 +22,8 @@ def unsupported(plan: Plan, task: Task) -> list[str]:
     """Name the parts of a plan that `paceline train` cannot run."""
     found = missing_in_train(plan.strategy, task)
     found += [f"{each.second} with {each.first}" for each in combinations.conflicts(features(plan))]
+    if plan.pace.codec != "none" and plan.strategy.shard == 3:  # A job's codec applies only between its workers.
+        found.append("compression between FSDP ranks")
     if on_servers(plan) and (count := hosts(plan, task.cluster)) > 1:
         found.append(f"servers on {count} hosts")
     if isinstance(plan, MixedPlan) and plan.strategy.shard == 3:
@@ -33,13 +35,16 @@ def unsupported(plan: Plan, task: Task) -> list[str]:
 def features(plan: Plan) -> list[str]:
     """Name the features of a plan's job, as the table of combinations does."""
     strategy, pace = plan.strategy, plan.pace
+    is_split = strategy.shard == 3 or strategy.tensor * strategy.pipeline > 1
+    workers = 1 if strategy.shard == 3 else strategy.data
     used = {
-        "split models": strategy.shard == 3 or strategy.tensor * strategy.pipeline > 1,
+        "split models": is_split,
         "all-reduce": not on_servers(plan),
         "colocated servers": on_servers(plan) and pace.placement == "colocated",
         "policies other than bsp": pace.when != "bsp",
         "local steps": pace.every > 1,
         "compression": pace.codec != "none",
+        "compression between split workers": pace.codec != "none" and is_split and workers > 1 and pace.every == 1,
     }
     return [name for name, is_used in used.items() if is_used]
 

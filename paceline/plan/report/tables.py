@@ -16,7 +16,7 @@ from paceline.plan.estimate.error_band import about, relative_error, rounded
 from paceline.plan.estimate.task import Task
 from paceline.plan.goals import Ranking, paid_devices, server_hosts
 from paceline.plan.pace import Quality
-from paceline.plan.report import explain, runnable
+from paceline.plan.report import compression_advice, explain, runnable
 from paceline.plan.search import Plan, SearchResult
 
 
@@ -32,17 +32,23 @@ def no_plan_error(found: SearchResult) -> JobError:
     return JobError(f"no strategy of {found.looked_at} is left: {what}", fix)
 
 
-def as_json(plans: list[Plan], answer: Ranking, trained: float | None) -> str:
+def as_json(plans: list[Plan], answer: Ranking, trained: float | None, compressed: Plan | None = None) -> str:
+    """Format the plans, and the `compressed` one that `compression_advice.advise` has found."""
     words = explain.explain(plans[0], answer.task(plans[0]), answer.found)
-    return found_as_json(
-        [_row(each, answer, trained) for each in plans], answer.found, words, relative_error([answer.asked])
-    )
+    more = {}
+    if compressed is not None:
+        words += compression_advice.sentences(compressed, plans[0], answer.task(compressed))
+        more["with_codec_auto"] = _row(compressed, answer, trained)
+    rows = [_row(each, answer, trained) for each in plans]
+    return found_as_json(rows, answer.found, words, relative_error([answer.asked]), **more)
 
 
-def found_as_json(rows: list[dict[str, Any]], found: SearchResult, words: list[str], error: float | None) -> str:
+def found_as_json(
+    rows: list[dict[str, Any]], found: SearchResult, words: list[str], error: float | None, **more: Any
+) -> str:
     dropped = {kind: {"count": n, "reason": why, "first": one} for kind, (n, why, one) in found.dropped.items()}
     table = {"plans": rows, "step_error": error, "looked_at": found.looked_at, "dropped": dropped, "why": words}
-    return json.dumps(table, indent=2)
+    return json.dumps(table | more, indent=2)
 
 
 def examples(task: Task) -> str:
@@ -60,7 +66,14 @@ def quality_note(quality: Quality, task: Task, trained: float | None) -> str:
     return f"{words}\nTraining is the time to the quality that {reached}."
 
 
-def show(plans: list[Plan], answer: Ranking, task: Task, trained: float | None, console: Console) -> None:
+def show(
+    plans: list[Plan],
+    answer: Ranking,
+    task: Task,
+    trained: float | None,
+    console: Console,
+    compressed: Plan | None = None,
+) -> None:
     cluster = task.cluster
     step = "" if answer.quality else f"{examples(task)} a step, "
     console.print(
@@ -96,6 +109,8 @@ def show(plans: list[Plan], answer: Ranking, task: Task, trained: float | None, 
     if answer.quality:
         console.print(quality_note(answer.quality, task, trained))
     winner, its = plans[0], answer.task(plans[0])
+    for sentence in compression_advice.sentences(compressed, winner, its) if compressed else ():
+        console.print(sentence)
     for sentence in explain.explain(winner, its, answer.found):
         console.print(sentence)
     if winner.efficiency < 0.9995:
