@@ -144,10 +144,10 @@ def test_the_time_of_the_servers_is_not_that_of_the_link():
     assert times == pytest.approx(SumTimes(compute_s=10.0, overlap_s=2.0, link_s_per_byte=1e-6))
 
 
-def choices(rates, probed=None, hidden_s=0.0):
+def choices(rates, probed=None, hidden_s=0.0, deferred_s=0.0):
     """Return the codec after each step of 1 s, for 40 MB of weights and these bytes per second.
 
-    The servers' work hides `hidden_s` of each exchange.
+    The servers' work hides `hidden_s` of each exchange, and the worker's next step hides `deferred_s`.
     """
     sizes = {codec: 2 * float(dense(10**7, codec)) for codec in AUTO_CODECS}
     now_s, rate, found = 0.0, rates[0], []
@@ -162,7 +162,7 @@ def choices(rates, probed=None, hidden_s=0.0):
         queued_s = now_s + 1.0
         now_s = queued_s + max(0.0, 2 * half / rate - hidden_s)
         chooser.expect(0, Upload(half, queued_s, queued_s))
-        chooser.observe({0: Arrival(0, half, 0.0, now_s)})
+        chooser.observe({0: Arrival(0, half, 0.0, now_s)}, deferred_s)
         if chooser.wants_change:
             chooser.change()
         found.append(chooser.codec)
@@ -176,6 +176,10 @@ def test_the_choice_follows_the_link():
 
 def test_a_busy_host_does_not_start_compression():
     assert set(choices([1e7] * 40, probed=1e10)) == {"none"}
+
+
+def test_an_exchange_that_the_next_step_hides_stays_exact():
+    assert set(choices([2e8] * 10, deferred_s=0.5)) == {"none"}
 
 
 def test_a_change_that_proved_wrong_is_rarely_repeated():

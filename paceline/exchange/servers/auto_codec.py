@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from paceline.codecs.automatic import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe
 from paceline.config import combinations
@@ -102,15 +103,22 @@ class CodecChooser:
             self._pending = upload, self._clock()
 
     def forget_step(self) -> None:
-        """Leave out the exchange that a lost connection has interrupted."""
+        """Leave out an exchange that was disturbed, and time the next step from now."""
         self._pending = None
+        self._began_s = self._clock()
 
-    def observe(self, arrivals: Mapping[int, Arrival]) -> None:
-        """Time the expected exchange, if there is one. `arrivals` has its weights, by chunk."""
+    def observe(self, arrivals: Mapping[int, Arrival], deferred_s: float = 0.0) -> None:
+        """Time the expected exchange, if there is one.
+
+        Args:
+            arrivals: Its weights, by chunk.
+            deferred_s: How long the worker computed after the release, before it waited for them.
+        """
         if self._pending is None:
             return
         upload, released_s = self._pending
         self._pending = None
+        upload = replace(upload, awaited_s=upload.awaited_s + deferred_s)
         own = [arrivals[index] for index in self._chunks]
         ended_s = max(released_s, *(each.at_s for each in own))
         self._times = exchange_times(upload, own, self._link.round_trip_s, ended_s - self._began_s)

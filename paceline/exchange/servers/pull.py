@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -84,6 +85,9 @@ class Puller:
         self._segment = segment
         self._meter = meter
         self._is_lazy = False
+        self._begun_s: float | None = None
+        self.deferred_s = 0.0
+        """How long the worker computed after the last `begin`, until it needed some of the new weights."""
 
     def install_hooks(self, model: nn.Module) -> None:
         """Defer waiting to the forward passes of the model, or of each model in a ModuleList."""
@@ -115,6 +119,7 @@ class Puller:
 
     def begin(self) -> None:
         """Wait for a step's new weights, unless the forward hooks will."""
+        self._begun_s = time.perf_counter()
         if not self._is_lazy:
             self.finish()
 
@@ -136,6 +141,9 @@ class Puller:
 
     def receive(self, chunks: frozenset[int]) -> None:
         """Load arriving chunks into the model until none of these is missing."""
+        if self._begun_s is not None:
+            self.deferred_s = time.perf_counter() - self._begun_s
+            self._begun_s = None
         with self._meter.waiting():
             while self._arrived.missing & chunks:
                 for values, source in self._receiver.wait():

@@ -213,6 +213,7 @@ class ServerExchange(SwitchableExchange):
         if not chooser.wants_change:
             return
         self._puller.finish()  # The probe needs an idle link, and the reference copies need complete weights.
+        chooser.forget_step()  # With full overlap, that wait is not the usual one.
         with contextlib.suppress(LeaseExpired):  # The next wait rejoins.
             if not chooser.change():
                 return
@@ -223,7 +224,7 @@ class ServerExchange(SwitchableExchange):
 
     def _observe_link(self) -> None:
         if self._chooser is not None and not self._arrived.missing:
-            self._chooser.observe(self._receiver.arrivals)
+            self._chooser.observe(self._receiver.arrivals, self._puller.deferred_s)
 
     def _use_weights_codec(self, name: str) -> None:
         """Ask the servers to compress the returned weights with this codec. No weights may be in flight."""
