@@ -39,11 +39,12 @@ class Sender:
         if not sums.compresses(self.codec, gradient):
             return gradient
         # No block of a codec spans two tensors, so a bucket for each tensor gives the same values as larger buckets.
-        bucket = sums.join(self.codec, [gradient.flatten()], [self.residuals.get(index)])
-        payload = sums.encode(self.codec, bucket)
-        self.residuals[index] = bucket[: gradient.numel()].to(sums.RESIDUAL_DTYPE)
-        decoded = sums.decode(self.codec, payload, len(bucket))
-        return decoded[: gradient.numel()].view_as(gradient)
+        term = gradient.flatten()
+        payload, [residual] = sums.encode_terms(self.codec, [term], [self.residuals.get(index)])
+        self.residuals[index] = residual
+        decoded = torch.empty_like(term)
+        sums.decode_terms(self.codec, payload, [decoded])
+        return decoded.view_as(gradient)
 
 
 def fine_tune(task: Task, codec: str, seed: int, steps: int = STEPS) -> Losses:
