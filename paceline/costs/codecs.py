@@ -22,10 +22,14 @@ BLOCKS: dict[str, int] = {
 """Elements per quantization scale, as in `paceline.codecs`."""
 
 AUTO_CODECS: tuple[Codec, ...] = ("none", "int16", "8bit", "int4", "int2")
-"""The choices of `codec = "auto"`, from the most bits to the fewest. Signs lose too much of what a run learns."""
+"""The choices of `codec = "auto"`, from the most bits to the fewest. Two bits already cost some loss."""
 
-TOLERANCE, TOLERANCE_S = 0.05, 0.01
-"""A link counts as hidden if fewer bits would save less than this share of a step, or less than this time."""
+TOLERANCE = 0.05
+TOLERANCE_S = 0.01
+"""An exact sum counts as hidden if compression would save less than this share of a step, or less than this time."""
+
+COMPRESSED_TOLERANCE = 0.02
+"""The same share for a compressed sum, whose result is no longer exact anyway."""
 
 HINT_SAVING = 0.2
 """An exact run mentions compression if that would save more than this share of a step."""
@@ -41,8 +45,12 @@ def most_bits(step_s_by_codec: Mapping[str, float]) -> str:
     '8bit'
     """
     fastest_s = min(step_s_by_codec.values())
-    limit_s = fastest_s + max(TOLERANCE * fastest_s, TOLERANCE_S)
-    return next(codec for codec, step_s in step_s_by_codec.items() if step_s <= limit_s)
+
+    def is_fast_enough(codec: str) -> bool:
+        share = TOLERANCE if codec == "none" else COMPRESSED_TOLERANCE
+        return step_s_by_codec[codec] <= fastest_s + max(share * fastest_s, TOLERANCE_S)
+
+    return next(filter(is_fast_enough, step_s_by_codec))
 
 
 @checked

@@ -170,7 +170,7 @@ def choices(rates, probed=None, hidden_s=0.0, deferred_s=0.0):
 
 
 def test_the_choice_follows_the_link():
-    found = choices([1e7] * 10 + [1e10] * 10 + [2.5e8] * 10)
+    found = choices([1e7] * 10 + [1e10] * 10 + [4e8] * 10)
     assert [codec for codec, _ in itertools.groupby(found)] == ["int2", "none", "int4"]
 
 
