@@ -107,7 +107,8 @@ class CompressedSum:
             torch._foreach_copy_(list(gradients), total.split([len(each) for each in gradients]))
 
     def _average_slices(self, shares: Sequence[float]) -> None:
-        rank, size = self._group.rank, self._group.size
+        rank = self._group.rank
+        size = self._group.size
         gathered = []
         for bucket in self._buckets:
             # This member's term of its own slice is never compressed, so the residual there holds the error of the

@@ -152,7 +152,10 @@ class GradientReducer:
         self.buckets = plan_buckets(self._replica.spec, self._optimizer_index, group.device.type != "cpu")
         self._codec = None
         self._compressed = None
-        self._buffers, self._views, self._segments = [], [], []  # Free the old buckets first.
+        # Free the old buckets first.
+        self._buffers = []
+        self._views = []
+        self._segments = []
         self._buffers = [self._empty(group, bucket) for bucket in self.buckets]
         self._views = [list(self._split(*both)) for both in zip(self.buckets, self._buffers, strict=True)]
         self._total_weight = 1.0

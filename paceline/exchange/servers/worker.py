@@ -98,7 +98,8 @@ class ServerExchange(SwitchableExchange):
     # Lifecycle --------------------------------------------------------------------------------------------------------
 
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
-        job, client = self._job, self._client
+        job = self._job
+        client = self._client
         if (chosen := choose_backend(job, client, model, optimizers)).is_allreduce:
             self._replacement = allreduce.in_place_of_servers(job, client, self._meter, chosen.is_local)
             return self._replacement
@@ -193,7 +194,8 @@ class ServerExchange(SwitchableExchange):
     # Changing the codec -----------------------------------------------------------------------------------------------
 
     def _start_choosing(self, link: m.LinkSpeed) -> None:
-        job, client = self._job, self._client
+        job = self._job
+        client = self._client
         chunks = [c for c in self._replica.layout.chunks if c.kind == "param" and c.shard not in self._shared]
         if any(chunk.nbytes for chunk in chunks):
             sizes = sent_bytes(job, self._codecs, chunks)
@@ -201,7 +203,8 @@ class ServerExchange(SwitchableExchange):
 
     def _follow_link(self, optimizer_index: int) -> None:
         """With `codec = "auto"`, change the codec between two exchanges if the link calls for it."""
-        chooser, client = self._chooser, self._client
+        chooser = self._chooser
+        client = self._client
         step = self.steps[optimizer_index] + 1
         if chooser is None:
             # A joined worker announces its choice on its own terminal, which the run's owner may not see.

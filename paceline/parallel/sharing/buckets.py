@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -21,6 +22,9 @@ EARLY_BYTES = 64 << 10
 BUCKET_ENDS = tuple(end / 64 for end in (1, 2, 4, 8, 16, 24, 32, 40, 47, 52, 56, 59, 61, 62, 63, 64))
 """The shares of all gradient bytes at which a bucket ends. Each bucket waits for the device once, so there are few.
 The first ones are small so that the link starts early, and the last ones so that little remains after the pass."""
+
+_parse_codec = functools.lru_cache(16)(parse)
+"""Every message names its codec."""
 
 
 class BucketSchedule:
@@ -128,7 +132,7 @@ def unpack(payload: Bytes, leaves: Mapping[int, Tensor]) -> dict[int, Tensor]:
             return from_bytes(view[:value_bytes], dtype, [sum(contents.lengths)]).to(device).split(contents.lengths)
         coded = from_bytes(view[:value_bytes], torch.uint8, [value_bytes]).to(device)
         tensors = coded.new_empty(sum(contents.lengths), dtype=dtype).split(contents.lengths)
-        sums.decode_terms(parse(contents.codec), coded, tensors)
+        sums.decode_terms(_parse_codec(contents.codec), coded, tensors)
         return tensors
 
     devices = {index: leaves[index].device for index in contents.indices if index in leaves}

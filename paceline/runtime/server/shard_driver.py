@@ -100,7 +100,8 @@ class ShardDriver:
             shared_chunks(self._layout, index, job.exchange.complete == "applied"), shared=job.shares_memory
         )
         self._codecs = ChunkCodecs(setup.spec)
-        updates, decode = job.via == "servers", self._codecs.for_setting(job.codec).decode
+        updates = job.via == "servers"
+        decode = self._codecs.for_setting(job.codec).decode
         combine = RadialMerge(setup.spec).combine if job.merge == "radial" else weighted_sums.combine
         archive = ReferringReader(folder / ARCHIVE) if setup.has_archive else None
         options = self._slots.allocate, updates, decode, combine, archive, update_threads(job, setup.busy_cores)
