@@ -11,6 +11,7 @@ Lines = Iterator[Sequence[str]]
 
 PLAIN = "one process"
 SIDES = ("paceline", "DDP", "the host's limit")
+HOOK_SIDES = ("DDP with the bf16 hook", "DDP with PowerSGD")
 WHOLE_JOBS = {
     "whole_lora": "LoRA on SmolLM2-135M",
     "whole_full": "Full fine-tuning of SmolLM2-135M",
@@ -67,6 +68,22 @@ def gpu_pace(results: Results) -> Lines:
     for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced")):
         plain, ddp = (results.row("paced", f"{scenario}, a step: {side} / paceline") for side in (PLAIN, "DDP"))
         yield scenario, duration(plain["medians"][PLAIN]), _ratio(plain, 2), _ratio(ddp, 2)
+
+
+def compressed_speed(results: Results) -> Lines:
+    sides = PLAIN, *HOOK_SIDES
+    yield "One step of", "One process takes", *(f"paceline against {side}" for side in sides)
+    for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced_compressed")):
+        rows = [results.row("paced_compressed", f"{scenario}, a step: {side} / paceline") for side in sides]
+        yield scenario, duration(rows[0]["medians"][PLAIN]), *(_ratio(row, 2) for row in rows)
+
+
+def compressed_quality(results: Results) -> Lines:
+    precisions = "4 bits", "2 bits"
+    yield "Task", *(f"Lost with {bits}" for bits in precisions)
+    for task in dict.fromkeys(name.partition(",")[0] for name in results.names("compressed_loss")):
+        rows = [results.row("compressed_loss", f"{task}, {bits}") for bits in precisions]
+        yield task, *("{:.1f}% ({:.1f} to {:.1f})".format(row["ratio"], *row["spread"]) for row in rows)
 
 
 def whole_jobs(results: Results) -> Lines:
@@ -167,6 +184,8 @@ TABLES = {
     lines.__name__: lines
     for lines in (
         gpu_pace,
+        compressed_speed,
+        compressed_quality,
         whole_jobs,
         step_times,
         other_recipes,

@@ -254,7 +254,7 @@ def codecs_page() -> Iterator[str]:
     yield (
         "Set `codec` or `codec_down` to `kind:first,second`, such as `topk:1%,fp16` or `powersgd:2`. The sizes are for "
         "a float32 matrix of 1,024 × 1,024 with default options. See the "
-        "[compression guide](../guides/slow-links.md#compress-the-exchange)."
+        "[compression guide](../guides/slow-links.md#compress-the-gradient-sum)."
     )
     for kind, cls in sorted(codecs.REGISTRY.items()):
         defaults = ", ".join(f"`{field.name}={field.default!r}`" for field in dataclasses.fields(cls))

@@ -152,8 +152,8 @@ class Job:
     "16bit", "8bit", "4bit", "2bit" and "1bit" fix the bits. Parameter servers also take "topk:1%", "randk:1%", "sparse"
     and "powersgd:4". Between `machines` that may form a pipeline, "int8" compresses only its activations."""
     codec_down: str = "none"
-    """Compression for the weight updates that servers send back. Workers then compute with approximate weights; saved
-    weights are exact."""
+    """Compression for the weight updates that servers send back. Workers then compute with approximate weights, and
+    save those at the end. Without it, codec = "auto" chooses it too."""
     lanes: int = 1
     """The number of parallel TCP connections between a worker and a server, for links that one cannot fill."""
     overlap: Literal["none", "push", "full"] = "push"
