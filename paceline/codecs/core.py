@@ -117,7 +117,10 @@ class Plain(Codec):
 REGISTRY: dict[str, type[Codec]] = {Plain.kind: Plain}
 
 AUTO = "int8"
-"""The codec that "auto" selects when compression pays off. It has the least error of those that save much."""
+"""What "auto" means where nothing measures the link. It has the least error of the codecs that save much."""
+
+USUAL_NAMES = ("auto", "16bit", "8bit", "4bit", "2bit", "1bit")
+"""The values of a job's `codec` that an error suggests first."""
 
 
 def register(cls: type[Codec]) -> type[Codec]:
@@ -143,7 +146,7 @@ def parse(text: str) -> Codec:
     """
     kind, _, rest = (AUTO if text == "auto" else text).partition(":")
     if kind not in REGISTRY:
-        raise JobError(f"codec = {text!r}", nearest(kind, list(REGISTRY)))
+        raise JobError(f"codec = {text!r}", nearest(kind, list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))))
     cls = REGISTRY[kind]
     names = [field.name for field in dataclasses.fields(cls)]
     words = [word.strip() for word in rest.split(",")] if rest else []

@@ -138,8 +138,8 @@ class Int8(Quantized):
 @register
 @dataclass(frozen=True)
 class EightBit(Int8):
-    """The same as `int8`. With `machines`, this name compresses the gradient sum, and `int8` a pipeline's
-    activations."""
+    """Quantize as `int8` does. The two names differ only with `machines`, where `8bit` compresses the gradient sum,
+    and `int8` a pipeline's activations."""
 
     kind: ClassVar[str] = "8bit"
 

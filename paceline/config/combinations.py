@@ -196,7 +196,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     "a given pipeline of machines": {
         "codecs other than int8": (
             'it sums no gradients, and activations are compressed only by codec = "int8"',
-            "use that, or let the machines choose their way",
+            'set codec = "int8", or leave out pipeline, cuts and micro_batches, and let the machines choose',
         ),
     },
     "one worker of machines": {
