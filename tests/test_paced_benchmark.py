@@ -75,12 +75,12 @@ def test_measurements_reach_both_tables(tmp_path: Path) -> None:
     ],
 )
 def test_the_last_sum_of_auto_is_read(changes: list[str], last: str) -> None:
-    assert final_sum("\n".join(f"auto: the gradient sum {change}" for change in changes)) == last
+    assert final_sum("\n".join(f"codec: the gradient sum {change}" for change in changes)) == last
 
 
 def test_compressed_sides_are_compared_only_by_their_steady_steps() -> None:
     def runs(step_s: float, loss: float) -> list[Measurement]:
-        return [Measurement([9, step_s, step_s], 1, 30, loss, 2, [], "auto: the gradient sum now takes 4 bits")]
+        return [Measurement([9, step_s, step_s], 1, 30, loss, 2, [], "codec: the gradient sum now takes 4 bits")]
 
     name = "diffusers_flux1_qlora_100mbit"
     measured = {"plain": runs(4, 1), "bf16": runs(3, 2), "powersgd": runs(1, 3), "paceline": runs(2, 4)}

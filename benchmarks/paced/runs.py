@@ -72,7 +72,7 @@ def printed_speedup(output: str) -> float | None:
 
 def final_sum(output: str) -> str:
     """Return the gradient sum that `--codec auto` announced last, such as "4 bits". It is exact until it changes."""
-    changes = re.findall(r"auto: the gradient sum (?:now takes (\d+ bits?)|is (exact) now)", " ".join(output.split()))
+    changes = re.findall(r"codec: the gradient sum (?:now takes (\d+ bits?)|is (exact) now)", " ".join(output.split()))
     return "".join(changes[-1]) if changes else "exact"
 
 

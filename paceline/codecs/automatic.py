@@ -1,4 +1,4 @@
-"""Choose the codec of a gradient sum from the times of real steps, for `codec = "auto"`.
+"""Choose the codec of a gradient sum from the times of real steps, for an automatic `codec`.
 
 It uses no clock, link or tensor. All members give it the same times, so they all switch at the same step.
 """
@@ -48,14 +48,17 @@ class AutoCodec:
 
     Args:
         sent_bytes: By codec, the size of one member's compressed gradient. The order is that of `AUTO_CODECS`.
+        overlaps_exact_sums: Whether an exact sum among more than two members sends both of its phases during the
+            backward pass, as an all-reduce does.
 
     Attributes:
         codec: The codec for the next step.
         step_s_by_codec: The latest prediction of a step under each codec.
     """
 
-    def __init__(self, sent_bytes: Mapping[str, float]) -> None:
+    def __init__(self, sent_bytes: Mapping[str, float], overlaps_exact_sums: bool = False) -> None:
         self.sent_bytes = sent_bytes
+        self._overlaps_exact_sums = overlaps_exact_sums
         self.codec = "none"
         self.step_s_by_codec: dict[str, float] = {}
         self.steps = 0
@@ -92,9 +95,11 @@ class AutoCodec:
         found = {}
         for codec, nbytes in self.sent_bytes.items():
             terms_s = sums * nbytes * s_per_byte
-            step_s = max(each.compute_s + max(0.0, terms_s - each.overlap_s) for each in by_member)
-            if len(by_member) > 2:  # The sums of the slices travel after the backward pass.
-                step_s += terms_s
+            # Among more than two members, the sums of the slices travel in a second phase.
+            slices_s = terms_s if len(by_member) > 2 else 0.0
+            late_s = 0.0 if codec == "none" and self._overlaps_exact_sums else slices_s
+            early_s = terms_s + slices_s - late_s
+            step_s = late_s + max(each.compute_s + max(0.0, early_s - each.overlap_s) for each in by_member)
             if nbytes < exact_bytes:
                 step_s += sums * exact_bytes * CODING_S_PER_BYTE
             found[codec] = step_s
@@ -113,17 +118,17 @@ def describe(codec: str) -> str:
 def switch_line(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
     """Announce that `auto` has changed to this codec."""
     if codec == "none":
-        return "auto: the gradient sum is exact now, because the link hides it"
+        return "codec: the gradient sum is exact now, because the link hides it"
     step_s = Seconds(step_s_by_codec[codec])
     exact_s = Seconds(step_s_by_codec["none"])
-    return f"auto: the gradient sum now takes {describe(codec)}, for steps of about {step_s} instead of {exact_s}"
+    return f"codec: the gradient sum now takes {describe(codec)}, for steps of about {step_s} instead of {exact_s}"
 
 
-def hint_line(codec: str, step_s: float, exact_s: float) -> str:
+def hint_line(codec: str, step_s: float, exact_s: float, flags: str = "--codec auto") -> str:
     """Tell an exact run what compression would gain. Return "" unless it saves more than `HINT_SAVING` of a step."""
     if codec == "none" or step_s >= (1 - HINT_SAVING) * exact_s:
         return ""
     return (
-        f"the link limits this run: --codec auto should make it {exact_s / step_s:.1f} times as fast, with steps of "
+        f"the link limits this run: {flags} should make it {exact_s / step_s:.1f} times as fast, with steps of "
         f"{Seconds(step_s)}. It would send {describe(codec)} for each value, which changes the result slightly"
     )

@@ -8,22 +8,25 @@ from paceline.codecs.core import REGISTRY, parse
 from paceline.codecs.sums import can_sum
 from paceline.comm.collectives import gossip_graphs
 from paceline.config import backends
+from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import JobError
 
 
 def check(job: Any) -> None:
     """Raise JobError if a codec is unknown, or is not exact enough for its use."""
     codec, down = parse(job.codec), parse(job.codec_down)
-    if job.codec_down == "auto":
-        raise JobError('codec_down = "auto"', 'name a codec, such as "int8"')
+    if job.codec_down in AUTOMATIC_CODECS:
+        raise JobError(f'codec_down = "{job.codec_down}"', 'name a codec, such as "int8"')
     if not down.exact:
         what = f'codec_down = "{job.codec_down}": its decoding is not bitwise identical on all machines'
         raise JobError(what, 'use "int8" or "int4"')
-    if job.is_pooled and job.codec not in ("none", "auto") and not can_sum(codec):
+    if job.is_pooled and job.has_fixed_codec and not can_sum(codec):
         what = f'codec = "{job.codec}" with machines = {job.machines}: it cannot compress a sum of gradients'
         raise JobError(what, 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"')
     if isinstance(job.exchange, backends.Gossip) and job.codec not in ("none", "auto"):
         what = f'codec = "{job.codec}" with via = "{job.via}"'
+        if not job.has_fixed_codec:
+            raise JobError(f"{what}: neighbours do not measure their links", 'use "int8", or remove codec')
         if codec.rough or not codec.exact:
             fine = [kind for kind, cls in REGISTRY.items() if cls.exact and not cls.rough and kind != "none"]
             raise JobError(f"{what}: the replicas would not converge", f"use one of {', '.join(fine)}")

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, NamedTuple, get_type_hints
 import msgspec
 from torch import Tensor
 
+from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.units import Share
 from paceline.errors import JobError, nearest
 
@@ -117,9 +118,9 @@ class Plain(Codec):
 REGISTRY: dict[str, type[Codec]] = {Plain.kind: Plain}
 
 AUTO = "int8"
-"""What "auto" means where nothing measures the link. It has the least error of the codecs that save much."""
+"""What an automatic codec means where no bits are chosen. It has the least error of the codecs that save much."""
 
-USUAL_NAMES = ("auto", "16bit", "8bit", "4bit", "2bit", "1bit")
+USUAL_NAMES = (*AUTOMATIC_CODECS, "16bit", "8bit", "4bit", "2bit", "1bit")
 """The values of a job's `codec` that an error suggests first."""
 
 
@@ -144,7 +145,7 @@ def parse(text: str) -> Codec:
     >>> parse("topk:1%")
     TopK(share=0.01, values='fp32')
     """
-    kind, _, rest = (AUTO if text == "auto" else text).partition(":")
+    kind, _, rest = (AUTO if text in AUTOMATIC_CODECS else text).partition(":")
     if kind not in REGISTRY:
         raise JobError(f"codec = {text!r}", nearest(kind, list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))))
     cls = REGISTRY[kind]
@@ -171,7 +172,7 @@ def share(text: str) -> float:
     >>> share("half")
     0.5
     """
-    codec = parse("none" if text == "auto" else text)
+    codec = parse("none" if text in AUTOMATIC_CODECS else text)
     form = codec.form((1 << 10, 1 << 10), "float32", 1 << 20)
     return 1.0 if form is None else codec.nbytes(form) / (4 * form.numel)
 

@@ -36,6 +36,10 @@ CAPABILITIES = ("elastic joining", "local steps", "auto", "split models", "machi
 _VIA, _WHEN, _LINK = 'via = "{j.via}"', 'when = "{j.when.kind}"', 'link = "{j.link}"'
 _CODEC, _ON_FAILURE = 'codec = "{j.codec}"', 'on_failure = "{j.on_failure}"'
 
+AUTOMATIC_CODECS = ("auto", "adaptive")
+"""The values of `codec` that leave the choice to the run. They mean the same among the machines of a run's only worker.
+Between workers, "auto" keeps its released meaning: servers choose once between none and int8, and all else is exact."""
+
 SUM_CODECS = ("int16", "8bit", "int8", "int4", "int2", "sign", "half")
 """The kinds for which `codecs.sums.can_sum` holds. This layer cannot import the codecs."""
 
@@ -43,7 +47,7 @@ SUM_CODECS = ("int16", "8bit", "int8", "int4", "int2", "sign", "half")
 def _compresses_shards(job: Any) -> bool:
     """Return whether each rank of a split worker would compress its own shards. With local steps, the leader sends."""
     is_split = job.parallel.ranks > 1 and job.max_workers > 1 and not job.uses_local_steps
-    return is_split and job.codec not in ("none", "auto")
+    return is_split and job.has_fixed_codec
 
 
 FEATURES = {
@@ -77,11 +81,11 @@ FEATURES = {
     ),
     "delayed exchanges": Feature("delay = {j.delay}", lambda j: j.delay),
     "radial merging": Feature('merge = "{j.merge}"', lambda j: j.merge != "mean"),
-    "compression": Feature(_CODEC, lambda j: j.codec not in ("none", "auto")),
-    "automatic compression": Feature(_CODEC, lambda j: j.codec == "auto"),
+    "compression": Feature(_CODEC, lambda j: j.has_fixed_codec),
+    "automatic compression": Feature(_CODEC, lambda j: j.codec in AUTOMATIC_CODECS),
     "codecs other than int8": Feature(_CODEC, lambda j: j.codec not in ("none", "int8")),
     "sparse and low-rank codecs": Feature(
-        _CODEC, lambda j: j.codec.partition(":")[0] not in ("none", "auto", *SUM_CODECS)
+        _CODEC, lambda j: j.has_fixed_codec and j.codec.partition(":")[0] not in SUM_CODECS
     ),
     "compression between split workers": Feature(_CODEC, _compresses_shards),
     "compressed weights": Feature('codec_down = "{j.codec_down}"', lambda j: j.codec_down != "none"),
@@ -221,7 +225,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
         "policies other than bsp": ("it is always synchronous", f"leave `when` out, or {_USE_SERVERS}"),
         "sparse and low-rank codecs": (
             "their terms grow when they are added",
-            f"use auto, 16bit, 8bit, 4bit, 2bit, 1bit or half; or {_USE_SERVERS}, which can be colocated",
+            f"use adaptive, 16bit, 8bit, 4bit, 2bit, 1bit or half; or {_USE_SERVERS}, which can be colocated",
         ),
         "compression between split workers": (
             "ranks would round the weights that they share differently",

@@ -92,9 +92,9 @@ def test_auto_is_exact_on_a_fast_link_and_compresses_on_a_slow_one(tmp_path, cap
     exact = launch(tmp_path, turns=[1, 1], network="4mbit").weights()
     assert capfd.readouterr().err.count("--codec auto should make it") == 1
     assert_weights(launch(tmp_path, turns=[1, 1], codec="auto").weights(), exact)
-    assert "auto:" not in capfd.readouterr().err
+    assert "codec:" not in capfd.readouterr().err
     assert distance(launch(tmp_path, turns=[1, 1], codec="auto", network="4mbit").weights(), exact) > 0
-    assert "auto: the gradient sum now takes" in capfd.readouterr().err
+    assert "codec: the gradient sum now takes" in capfd.readouterr().err
 
 
 def test_int8_keeps_its_meaning_wherever_machines_could_use_it():

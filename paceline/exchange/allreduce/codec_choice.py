@@ -1,4 +1,4 @@
-"""Follow the link of an all-reduce group: choose the codec for `codec = "auto"`, or tell an exact run of it."""
+"""Follow the link of an all-reduce group: choose the bits of `codec = "adaptive"`, or tell an exact run of it."""
 
 from __future__ import annotations
 
@@ -14,17 +14,6 @@ from paceline.log import notice
 
 HINT_STEPS = 6
 """An exact run is timed for this many steps."""
-
-
-class AllReduceAutoCodec(AutoCodec):
-    """Knows that an exact all-reduce among more than two members overlaps both of its phases with the backward pass."""
-
-    def predict(self, by_member: Sequence[SumTimes], slowdown: float = 1.0) -> dict[str, float]:
-        found = super().predict(by_member, slowdown)
-        if len(by_member) > 2:
-            link_s = 2 * slowdown * self.sent_bytes["none"] * max(each.link_s_per_byte for each in by_member)
-            found["none"] = max(each.compute_s + max(0.0, link_s - each.overlap_s) for each in by_member)
-        return found
 
 
 class CodecChoice:
@@ -51,7 +40,7 @@ class CodecChoice:
         self.is_finished = False
         self._group = group
         self._hint_flags = hint_flags
-        self._auto = AllReduceAutoCodec(sent_bytes)
+        self._auto = AutoCodec(sent_bytes, overlaps_exact_sums=True)
         self._probe = LinkProbe(group, int(sent_bytes["none"])) if group.receiving_s() is None else None
         self._unshared: StepTimes | None = None
         self._gather: RowGather | None = None
@@ -109,9 +98,9 @@ class CodecChoice:
         latency_s = max(0.0, wait_s - link_s)
         step_s_by_codec["none"] = exact_s - latency_s
         codec = most_bits(step_s_by_codec)
-        line = hint_line(codec, step_s_by_codec[codec] + latency_s, exact_s)
+        line = hint_line(codec, step_s_by_codec[codec] + latency_s, exact_s, self._hint_flags)
         if line:
-            self._say(line.replace("--codec auto", self._hint_flags))
+            self._say(line)
         self.is_finished = bool(line) or self._auto.steps >= HINT_STEPS
 
     def _say(self, line: str) -> None:

@@ -34,6 +34,8 @@ class Compression:
     def __init__(self, job: Job, can_compress: bool) -> None:
         self.residuals = Residuals()
         self._job = job
+        # Released programs rely on exact sums under "auto".
+        self._codec = "none" if job.codec == "auto" else job.codec
         self._can_compress = can_compress
         self._reducers: Sequence[GradientReducer] = ()
         self._choice: CodecChoice | None = None
@@ -42,50 +44,50 @@ class Compression:
     @property
     def is_used(self) -> bool:
         """Whether a sum of this run may be compressed."""
-        return self._can_compress and self._job.codec != "none"
+        return self._can_compress and self._codec != "none"
 
     def describe(self, members: Sequence[m.GroupMember], nbytes: Bytes, exact_way: str) -> str:
         """Say how gradients of this size are summed among these members. `exact_way` describes an exact sum."""
-        codec = self._job.codec
+        codec = self._codec
         if codec == "none" or not isinstance(self._job.exchange, backends.AllReduce):
             return exact_way
         if not self._can_compress:
             return f'{exact_way}; codec = "{codec}" keeps the sums of split workers exact'
-        if codec != "auto":
+        if codec != "adaptive":
             sent = Bytes(sum(reducer.sent_bytes(codec) for reducer in self._reducers))
             return f'{nbytes}: codec = "{codec}" compresses them to {sent}, and each worker sends to all others'
         if _spans_hosts(members):
-            return f'{exact_way}; codec = "auto" begins exact, and measures the link'
-        return f'{exact_way}; codec = "auto" stays exact within one host'
+            return f'{exact_way}; codec = "adaptive" begins exact, and measures the link'
+        return f'{exact_way}; codec = "adaptive" stays exact within one host'
 
     def set_group(
         self, group: Group, members: Sequence[m.GroupMember], reducers: Sequence[GradientReducer], device: torch.device
     ) -> None:
-        """Begin anew in a group. `auto` returns to exact sums, because the new members' links are unknown."""
-        codec = self._job.codec
+        """Begin anew in a group. `adaptive` returns to exact sums, because the new members' links are unknown."""
+        codec = self._codec
         if self._choice is not None and self._choice.codec != "none" and group.rank == 0:
-            notice("auto: the gradient sum is exact again, until the link of the new group is measured")
+            notice("codec: the gradient sum is exact again, until the link of the new group is measured")
         self._reducers = reducers
         self._choice = None
         if not self._can_compress or group.size == 1:
             return
-        if codec not in ("none", "auto"):
+        if codec not in ("none", "adaptive"):
             self._use(codec)
-        elif _spans_hosts(members) and (codec == "auto" or self._may_hint):
+        elif _spans_hosts(members) and (codec == "adaptive" or self._may_hint):
             # Several optimizers share one choice, which is made for a sum of their mean size.
             sent_bytes: dict[str, float] = {
                 name: fmean(each.sent_bytes(name) for each in reducers) for name in AUTO_CODECS
             }
-            hint_flags = "" if codec == "auto" else self._hint_flags()
+            hint_flags = "" if codec == "adaptive" else self._hint_flags()
             self._choice = CodecChoice(cast(PeerGroup, group), device, sent_bytes, hint_flags)
-            if codec == "auto":
+            if codec == "adaptive":
                 self._use("none")
 
     def _hint_flags(self) -> str:
         if isinstance(self._job.exchange, backends.AllReduce):
-            return "--codec auto"
+            return "--codec adaptive"
         # The run has chosen all-reduce by itself, which it does not do with a codec. The links keep it encrypted.
-        return "--via allreduce:links --codec auto"
+        return "--via allreduce:links --codec adaptive"
 
     def _use(self, codec: str) -> None:
         for reducer in self._reducers:

@@ -1,4 +1,7 @@
-"""Choose a worker's codec for `codec = "auto"` with parameter servers, from the times of its own exchanges."""
+"""Choose a worker's codec with parameter servers.
+
+`codec = "adaptive"` follows the times of the worker's own exchanges. `codec = "auto"` chooses once, from a probe.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,8 @@ from dataclasses import replace
 
 from paceline.codecs.automatic import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe
 from paceline.config import combinations
-from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
-from paceline.costs.units import Seconds
+from paceline.costs.codecs import AUTO_CODECS, BITS, break_even, most_bits
+from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.exchange.servers.compression import ChunkCodecs
 from paceline.exchange.servers.link_speed import Upload, exchange_times
 from paceline.exchange.servers.weight_receiver import Arrival
@@ -21,10 +24,25 @@ from paceline.protocol import messages as m
 FIRST_PAUSE_STEPS, MAX_PAUSE_STEPS = 8, 256
 """A change that has proved wrong is not tried again for so many steps. The pause doubles each time."""
 
+INT8_S_PER_BYTE = 1.2e-9
+"""The approximate CPU time for 8-bit quantization plus decoding."""
+
+MIN_BYTES = 100_000
+"""Below this size, latency matters more than bandwidth."""
+
+
+def should_use_int8(nbytes: int, link: m.LinkSpeed) -> tuple[bool, str]:
+    """Return whether `codec = "auto"` compresses gradients of this size on this link, and the reason."""
+    if nbytes < MIN_BYTES:
+        return False, f"the model is small, with {Bytes(nbytes)}"
+    rate = BitsPerSecond(8 * link.bytes_per_s)
+    border = break_even(Bytes(nbytes), Bytes(nbytes / 4), Seconds(nbytes * INT8_S_PER_BYTE))
+    return rate < border, f"the bandwidth to the servers is {rate}, and compression helps below {border}"
+
 
 def may_compress_weights(job: Job) -> bool:
-    """Return whether `codec = "auto"` also chooses the codec of the returned weights."""
-    if job.codec != "auto" or job.codec_down != "none":
+    """Return whether `codec = "adaptive"` also chooses the codec of the returned weights."""
+    if job.codec != "adaptive" or job.codec_down != "none":
         return False
     if not job.when.in_step:  # A worker that has missed a version gets the whole weights anyway.
         return False
@@ -32,7 +50,7 @@ def may_compress_weights(job: Job) -> bool:
 
 
 def sent_bytes(job: Job, codecs: ChunkCodecs, chunks: Sequence[Chunk]) -> dict[str, float]:
-    """Return the bytes that these chunks take in both directions together, for each choice of `codec = "auto"`."""
+    """Return the bytes that these chunks take in both directions together, for each codec that may be chosen."""
 
     def nbytes(setting: str) -> int:
         codec = codecs.for_setting(setting)
@@ -44,7 +62,7 @@ def sent_bytes(job: Job, codecs: ChunkCodecs, chunks: Sequence[Chunk]) -> dict[s
 
 def weights_line(codec: str, step: int) -> str:
     """Announce that another worker's choice has changed the codec of the returned weights."""
-    return f"auto: since step {step}, the servers send weights with {describe(codec or 'none')}, for the slowest link"
+    return f"codec: since step {step}, the servers send weights with {describe(codec or 'none')}, for the slowest link"
 
 
 class CodecChooser:
@@ -156,7 +174,7 @@ class CodecChooser:
     def line(self, job: Job, rank: int, step: int) -> str:
         """Announce the change that has just been made, after this `step` of the worker."""
         what = "gradients and weights" if may_compress_weights(job) else "gradients"
-        text = f"auto: after step {step}, worker {rank} exchanges {what} with {describe(self.codec)}"
+        text = f"codec: after step {step}, worker {rank} exchanges {what} with {describe(self.codec)}"
         if self.codec == "none":
             return f"{text}, because its link hides them"
         predicted_s = self._rule.step_s_by_codec

@@ -29,8 +29,8 @@ from paceline.parallel.whole.scope import using_shards, using_stand_ins
 
 logger = logging.getLogger(__name__)
 
-ROUNDED_ACTIVATIONS = "auto: the pipeline's activations and their gradients now take 8 bits"
-EXACT_ACTIVATIONS = "auto: the pipeline's activations are exact now, because the link hides them"
+ROUNDED_ACTIVATIONS = "codec: the pipeline's activations and their gradients now take 8 bits"
+EXACT_ACTIVATIONS = "codec: the pipeline's activations are exact now, because the link hides them"
 
 
 class Arrangement:
@@ -170,7 +170,7 @@ class Arrangement:
         channel = self._shared.channel
         assert isinstance(channel, LinkChannel)
         uses_int8 = self.kind.has_stages and predicted.codec != "none"
-        if self._setting.job.codec != "auto" or uses_int8 == channel.uses_int8:
+        if self._setting.job.sum_codec != "auto" or uses_int8 == channel.uses_int8:
             return
         channel.uses_int8 = uses_int8
         if self._mesh.is_leader and self.kind.has_stages:

@@ -119,7 +119,7 @@ class SumCompression:
             self._use(chosen.codec)
             self._auto.steps = 1
             if self._mesh.is_leader:
-                logger.info("auto: the gradient sum now takes %s", describe(chosen.codec))
+                logger.info("codec: the gradient sum now takes %s", describe(chosen.codec))
 
     def _use(self, codec: str) -> None:
         self._auto.switch(codec)

@@ -17,7 +17,7 @@ from paceline.plan.report.runnable import is_supported
 from paceline.plan.search import Plan, by_seconds, strategies
 
 WHOLE_REPLICAS = {"tensor": 1, "pipeline": 1, "context": 1, "expert": 1, "shard": 0}
-"""The strategies whose gradient sum `--codec auto` compresses, with all-reduce as with `--machines`."""
+"""The strategies whose gradient sum can be compressed, with all-reduce as with `--machines`."""
 
 
 def advise(best: Plan, task: Task, pinned: Mapping[str, Any]) -> Plan | None:
@@ -53,12 +53,12 @@ def _compressed_plans(task: Task, pinned: Mapping[str, Any]) -> Iterator[Plan]:
 def sentences(compressed: Plan, best: Plan, task: Task) -> list[str]:
     """Recommend the result of `advise`."""
     count = compressed.devices
-    flags = f"`--workers {count} --via allreduce`"
+    flags = f"`--workers {count} --via allreduce --codec adaptive`"
     if task.cluster.per_host == 1:
-        flags = f"`--machines {count}` or {flags}"
+        flags = f"`--machines {count} --codec auto` or {flags}"
     return [
-        f"With `--codec auto`, a step could take {about(Seconds(compressed.seconds))} instead of "
+        f"With a compressed sum, a step could take {about(Seconds(compressed.seconds))} instead of "
         f"{about(Seconds(best.seconds))}. That is inexact: it would sum gradients with "
         f"{BITS[compressed.pace.codec]:g} bits, which changes the result slightly.",
-        f"Use it with {flags}: {compressed.strategy}, {about(Bytes(compressed.memory.total))} on each device.",
+        f"Use {flags}: {compressed.strategy}, {about(Bytes(compressed.memory.total))} on each device.",
     ]

@@ -193,7 +193,7 @@ class ShardDriver:
     @property
     def _follows_workers(self) -> bool:
         """Whether the workers choose the codec of the returned weights during the run."""
-        return (self._job.autotune or self._job.codec == "auto") and self._job.codec_down == "none"
+        return (self._job.autotune or self._job.codec == "adaptive") and self._job.codec_down == "none"
 
     def _use_codec(self, peer: Peer, message: m.UseCodec) -> None:
         """Note the codec that a worker asks for, and the reference copies that it has made from its own weights."""
