@@ -32,7 +32,7 @@ def parse_options() -> argparse.Namespace:
 
 
 def run_and_print(options: argparse.Namespace, scenario: Scenario, side: str) -> Measurement:
-    buckets = f", buckets of {scenario.bucket_mb} MB" if side in DDP_SIDES else ""
+    buckets = f", buckets of {scenario.bucket_mb_of(side)} MB" if side in DDP_SIDES else ""
     print(SIDES[side] + buckets, flush=True)
     run = measure(options.scenario, scenario, side, options.flags, options.keep)
     if side == "paceline":
@@ -54,12 +54,12 @@ def main() -> None:
     scenario = SCENARIOS[options.scenario]
     if options.steps:
         scenario = scenario._replace(steps=options.steps, baseline_steps=None)
-    for bucket_mb in options.bucket_mb or [scenario.bucket_mb]:
-        scenario = scenario._replace(bucket_mb=bucket_mb)
-        cases = {side: functools.partial(run_and_print, options, scenario, side) for side in options.sides}
+    variants = [scenario._replace(bucket_mb=size, powersgd_bucket_mb=size) for size in options.bucket_mb or []]
+    for variant in variants or [scenario]:
+        cases = {side: functools.partial(run_and_print, options, variant, side) for side in options.sides}
         runs = interleave(cases, options.repeats)
-        if runs.keys() >= set(scenario.sides):
-            for row in compare(options.scenario, scenario, runs):
+        if runs.keys() >= set(variant.sides):
+            for row in compare(options.scenario, variant, runs):
                 verdict = (
                     f" (target {row['target']:g}, {'met' if row['passed'] else 'missed'})" if row["target"] else ""
                 )

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from benchmarks.harness import interleave, row
-from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_RANK, SCENARIOS, Scenario
+from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_RANK, POWERSGD_WARMUP_STEPS, SCENARIOS, Scenario
 from benchmarks.paced.runs import SIDES, Measurement, final_sum, measure, printed_speedup
 from benchmarks.report import Row
 
@@ -101,7 +101,8 @@ def _method(scenario: Scenario, runs: list[Measurement]) -> str:
     facts += [str(scenario.link), f"DDP has buckets of {scenario.bucket_mb} MB"]
     if scenario.compressed:
         facts.append(
-            f"PowerSGD has rank {POWERSGD_RANK}, and first takes {POWERSGD_EXACT_STEPS} more steps uncompressed"
+            f"PowerSGD has rank {POWERSGD_RANK} and buckets of {scenario.powersgd_bucket_mb} MB, and first takes "
+            f"{POWERSGD_EXACT_STEPS} more steps uncompressed and {POWERSGD_WARMUP_STEPS} to warm up"
         )
         for gradient_sum, count in Counter(final_sum(run.output) for run in runs).items():
             facts.append(f"the last sum of `--codec auto` was {gradient_sum} in {count} of {len(runs)} runs")

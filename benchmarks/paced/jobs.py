@@ -12,6 +12,8 @@ POWERSGD_RANK = 1
 """PyTorch's default, which sends the fewest bytes."""
 POWERSGD_EXACT_STEPS = 2
 """PyTorch lets PowerSGD start no earlier than after this many uncompressed steps."""
+POWERSGD_WARMUP_STEPS = 3
+"""Its first compressed steps are slower than the later ones."""
 
 
 class Job(NamedTuple):
@@ -88,6 +90,7 @@ class Scenario(NamedTuple):
         job: What is trained.
         steps: The length of a run.
         bucket_mb: DDP's bucket size. `python -m benchmarks.paced NAME --sides ddp --bucket-mb 1 4 25` tries others.
+        powersgd_bucket_mb: The same for PowerSGD, which was fastest with the largest of those in every job.
         ddp_target: The least speed of paceline's steps, as a multiple of DDP's.
         plain_target: The same, as a multiple of one process's.
         link: The network between the machines.
@@ -105,6 +108,10 @@ class Scenario(NamedTuple):
     second_speed: float = 1.0
     baseline_steps: int | None = None
     compressed: bool = False
+    powersgd_bucket_mb: int = 25
+
+    def bucket_mb_of(self, side: str) -> int:
+        return self.powersgd_bucket_mb if side == "powersgd" else self.bucket_mb
 
     @property
     def sides(self) -> list[str]:

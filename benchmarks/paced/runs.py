@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness import Unavailable
-from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, Scenario
+from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_WARMUP_STEPS, Scenario
 from benchmarks.pooled.runs import ENVIRONMENT, KEEP_FREED_MEMORY, LIMIT_S, LONG_BURST_S, ROOT, CommandFailed
 from paceline.comm.emulation import namespaces
 from tests.support.raw_events import stream
@@ -155,11 +155,11 @@ def _program(name: str, scenario: Scenario, side: str) -> str:
             raise Unavailable(f"DDP cannot divide {passes} passes of {rows} rows among {MACHINES} machines.")
     steps = scenario.steps if side == "paceline" else scenario.common_steps
     if side == "powersgd":
-        steps += POWERSGD_EXACT_STEPS
+        steps += POWERSGD_EXACT_STEPS + POWERSGD_WARMUP_STEPS
     hook = f" --ddp-hook {side}" if side in ("bf16", "powersgd") else ""
     return (
         f"python -m benchmarks.paced.program {name} --steps {steps} --logging-steps {scenario.common_steps} "
-        f"--rows {rows} --passes {passes} --bucket-mb {scenario.bucket_mb}{hook}"
+        f"--rows {rows} --passes {passes} --bucket-mb {scenario.bucket_mb_of(side)}{hook}"
     )
 
 
