@@ -115,13 +115,18 @@ def describe(codec: str) -> str:
     return "exact values" if codec == "none" else f"{BITS[codec]:g} bits"
 
 
+def gain_clause(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
+    """Compare the predicted step under this codec with an exact one."""
+    step_s = Seconds(step_s_by_codec[codec])
+    exact_s = Seconds(step_s_by_codec["none"])
+    return f"for steps of about {step_s} instead of {exact_s} uncompressed"
+
+
 def switch_line(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
     """Announce that `auto` has changed to this codec."""
     if codec == "none":
         return "codec: the gradient sum is exact now, because the link hides it"
-    step_s = Seconds(step_s_by_codec[codec])
-    exact_s = Seconds(step_s_by_codec["none"])
-    return f"codec: the gradient sum now takes {describe(codec)}, for steps of about {step_s} instead of {exact_s}"
+    return f"codec: the gradient sum now takes {describe(codec)}, {gain_clause(codec, step_s_by_codec)}"
 
 
 def hint_line(codec: str, step_s: float, exact_s: float, flags: str = "--codec auto") -> str:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from paceline.codecs.automatic import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe
+from paceline.codecs.automatic import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe, gain_clause
 from paceline.config import combinations
 from paceline.costs.codecs import AUTO_CODECS, BITS, break_even, most_bits
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
@@ -177,7 +177,4 @@ class CodecChooser:
         text = f"codec: after step {step}, worker {rank} exchanges {what} with {describe(self.codec)}"
         if self.codec == "none":
             return f"{text}, because its link hides them"
-        predicted_s = self._rule.step_s_by_codec
-        return (
-            f"{text}, for steps of about {Seconds(predicted_s[self.codec])} instead of {Seconds(predicted_s['none'])}"
-        )
+        return f"{text}, {gain_clause(self.codec, self._rule.step_s_by_codec)}"
