@@ -211,7 +211,10 @@ def train_with_state(worker):
     split.memory.used_bytes = lambda: 3 * own_bytes + 5 * MB
     model(torch.ones(2, 2048)).sum().backward()
     optimizer.step()
-    assert {round(each.overhead_bytes / MB) for each in split.adaptive.chooser._profile.machines} == {5}
+    chooser = split.adaptive.chooser
+    # The times of the trials decide whether the machines choose at once, or first watch the whole step.
+    (profile,) = chooser._measured.values() or [chooser._profile]
+    assert {round(each.overhead_bytes / MB) for each in profile.machines} == {5}
 
 
 def test_loaded_optimizer_state_is_not_counted_again_as_overhead(tmp_path):
