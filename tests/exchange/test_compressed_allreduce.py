@@ -216,6 +216,32 @@ def test_an_exact_run_on_a_slow_link_gets_one_hint(tmp_path: Path, monkeypatch: 
     assert len(hint) <= 220
 
 
+def test_a_newcomer_and_a_member_that_has_hinted_time_the_same_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sharing the times is a collective, so a member that left it out would stop the group."""
+    expected = descend(tmp_path, 12, workers=2)
+    notices = pretend_link(monkeypatch, [3.5] * 12)
+    groups: dict[int, Any] = {}
+    set_group = compression.Compression.set_group
+
+    def forget_on_rank_1(self: Any, group: Any, *args: Any) -> None:
+        if group.rank == 1:
+            self.__init__(self._job, self._can_compress)
+        groups[group.rank] = group
+        set_group(self, group, *args)
+
+    def regroup(rank: int, step: int) -> float:
+        if (rank, step) == (1, 6):
+            groups[1].abort()
+        return 1.0
+
+    monkeypatch.setattr(compression.Compression, "set_group", forget_on_rank_1)
+    monkeypatch.setattr(regrouping, "DETECTION_S", 0.05)
+    assert difference(descend(tmp_path, 12, regroup, workers=2), expected) == 0
+    assert len(notices) == 1
+
+
 def test_a_probe_is_repeated_when_the_wait_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     results = iter([1.0, 2.0, 3.0])
     monkeypatch.setattr(link_times, "PROBE_EVERY", 3)

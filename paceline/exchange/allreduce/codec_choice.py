@@ -30,7 +30,8 @@ class CodecChoice:
 
     Attributes:
         timer: The timer, which the caller tells of each sum's buckets.
-        is_finished: Whether an exact run has given its hint, or needs none.
+        is_finished: Whether an exact run has been timed for long enough.
+        hint: What such a run would gain from compression, or "" if that is little.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class CodecChoice:
     ) -> None:
         self.timer = StepTimer(group, device)
         self.is_finished = False
+        self.hint = ""
         self._group = group
         self._hint_flags = hint_flags
         self._auto = AutoCodec(sent_bytes, overlaps_exact_sums=True)
@@ -76,7 +78,7 @@ class CodecChoice:
             self._hint(rows, by_member, phases * s_per_byte * self._auto.sent_bytes["none"])
         elif codec != self.codec:
             self._auto.switch(codec)
-            self._say(switch_line(codec, self._auto.step_s_by_codec))
+            self.say(switch_line(codec, self._auto.step_s_by_codec))
 
     def _s_per_byte(self, rows: Sequence[StepTimes]) -> float:
         if self._probe is None:
@@ -98,11 +100,10 @@ class CodecChoice:
         latency_s = max(0.0, wait_s - link_s)
         step_s_by_codec["none"] = exact_s - latency_s
         codec = most_bits(step_s_by_codec)
-        line = hint_line(codec, step_s_by_codec[codec] + latency_s, exact_s, self._hint_flags)
-        if line:
-            self._say(line)
-        self.is_finished = bool(line) or self._auto.steps >= HINT_STEPS
+        self.hint = hint_line(codec, step_s_by_codec[codec] + latency_s, exact_s, self._hint_flags)
+        self.is_finished = bool(self.hint) or self._auto.steps >= HINT_STEPS
 
-    def _say(self, line: str) -> None:
+    def say(self, line: str) -> None:
+        """Print a line once for the whole group."""
         if self._group.rank == 0:
             notice(line)

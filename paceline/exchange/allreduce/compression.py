@@ -39,7 +39,7 @@ class Compression:
         self._can_compress = can_compress
         self._reducers: Sequence[GradientReducer] = ()
         self._choice: CodecChoice | None = None
-        self._may_hint = True
+        self._has_hinted = False
 
     @property
     def is_used(self) -> bool:
@@ -73,7 +73,8 @@ class Compression:
             return
         if codec not in ("none", "adaptive"):
             self._use(codec)
-        elif _spans_hosts(members) and (codec == "adaptive" or self._may_hint):
+        elif _spans_hosts(members):
+            # Timing takes collectives, so no member may skip it for what it has seen in an earlier group.
             # Several optimizers share one choice, which is made for a sum of their mean size.
             sent_bytes: dict[str, float] = {
                 name: fmean(each.sent_bytes(name) for each in reducers) for name in AUTO_CODECS
@@ -115,8 +116,10 @@ class Compression:
         choice.after_sum(choice.timer.read(reducer.sent_bytes(codec), was_early))
         choice.timer.restart()
         if choice.is_finished:
-            self._may_hint = False
             self._choice = None
+            if choice.hint and not self._has_hinted:
+                choice.say(choice.hint)
+                self._has_hinted = True
         if choice.codec != codec:
             self._use(choice.codec)
         if choice.codec == "none":
