@@ -6,17 +6,21 @@ import contextlib
 import dataclasses
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import accelerate
 import torch
-from accelerate.state import GradientState
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface.accelerator_loaders import (
+    PreparedEvaluationLoader,
+    SkippingLoader,
+    TrainingLoader,
+)
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import AcceleratorProgress
 from paceline.integrations.workers import lockstep_for
@@ -24,40 +28,19 @@ from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import (
     TIMEOUT_S,
-    BatchInfo,
     EvaluationLoader,
-    LoaderWrapper,
-    Lockstep,
     LoopCheckpoints,
-    RetryDetector,
     ScheduleLengthCheck,
-    ShardedLoader,
     numbers_in,
     register_missed_schedulers,
 )
 
-REPLAYED_EPOCH = (
-    "resuming: the completed epochs get no batches, but the rest of their code runs with the checkpoint's weights. "
-    "Ignore the metrics that the program prints or logs for them"
-)
 LOADER_FILE = "loader.paceline"
 """The file in the folder of `save_state` that holds the training loader's position and seed."""
 
-BYPASSED = (
-    "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "
-    "batches, call the method accelerator.skip_first_batches(loader, n) instead of the function"
-)
 MULTIPLIED = (
     "the script has multiplied by num_processes, and the scheduler's length {verb} a multiple of the result, so it "
     "advances by {steps} in each step. To decide yourself, do not prepare it"
-)
-CACHED = (
-    "training continues after the prepared loader ended, as with itertools.cycle(), so a short last batch "
-    "may count too much. Iterate over the loader again instead"
-)
-OTHER_ORDER = (
-    "the loader continues a saved epoch in another order, so some examples repeat and others are left out. Keep the "
-    "data as it was, and give the sampler no generator of its own"
 )
 
 
@@ -303,121 +286,3 @@ class Accelerator(WorkerAccelerator):
                     loader.load_state_dict(saved)
                 elif loader.epoch < 0:
                     loader.load_state_dict(saved | {"batches": 0})
-
-
-class TrainingLoader(ShardedLoader):
-    """A shard of the training data. An iteration that starts with gradients disabled is an evaluation."""
-
-    for_evaluation: EvaluationLoader
-
-    def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
-        super().__init__(loader, lockstep, split_batches)
-        self._is_exhausted = self._is_in_pass = False
-        self._drawn, self._saved_order = 0, ""
-        self._checkpoints, self._retries = checkpoints, RetryDetector()
-        self.open_pass, checkpoints.loader = checkpoints.batches, self
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the epoch of the next batch, and the number of batches before it."""
-        if self._is_in_pass and not self._loader.end_of_dataloader:
-            order = self.digest if self.sizes[0] is not None else ""  # A stream's digest depends on where it starts.
-            return {"epoch": self.epoch, "batches": self._drawn, "seed": self.seed, "order": order}
-        return {"epoch": self.epoch + 1, "batches": self.skipped, "seed": self.seed}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Let the next pass continue at a position that `state_dict` has returned."""
-        self.seed = state["seed"]
-        self.seek(0, state["epoch"], [])
-        self.skipped, self._loader.iteration = state["batches"], state["epoch"]
-        self._saved_order = state.get("order", "") if self.skipped else ""
-
-    def skip_epoch(self) -> None:
-        super().skip_epoch()
-        self._loader.iteration += 1  # accelerate passes it to the sampler's set_epoch().
-
-    def expect_forward(self) -> None:
-        """Match the next forward pass with the batch that `begin_backward` will take."""
-        if self.pending:
-            self._lockstep.loop.expect_examples(self.pending[0].examples)
-
-    def begin_backward(self) -> None:
-        """Match a backward pass with the oldest batch that had none, or else with the same batch as the last one."""
-        if self.pending:
-            self._lockstep.begin_batch(self.pending.popleft())
-        elif self._is_exhausted:
-            notice(CACHED)
-            self._lockstep.begin_batch(BatchInfo())
-        elif not self._passes and self._lockstep.world > 1:
-            notice(BYPASSED)
-
-    def __iter__(self) -> Iterator[Any]:
-        lockstep = self._lockstep
-        if not torch.is_grad_enabled():
-            yield from self.for_evaluation
-            return
-        if not lockstep.loop.begin_pass():
-            return
-        if self._checkpoints.skip_completed_epoch():
-            if not self._retries.is_retry():
-                if lockstep.worker.job.command:  # Such a program has no `worker.epochs` to skip the whole epoch.
-                    notice(REPLAYED_EPOCH)
-                return
-            while self._checkpoints.skip_completed_epoch():
-                pass
-        self._is_exhausted, self._is_in_pass, self._drawn = False, True, self.skipped
-        try:
-            for batch in _as_active(self, super().__iter__()):
-                if lockstep.worker.stopped:
-                    break
-                lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
-                if self._saved_order not in ("", self.digest):
-                    notice(OTHER_ORDER)
-                self._drawn, self._saved_order = self._drawn + 1, ""
-                self.expect_forward()
-                yield batch
-        finally:
-            self._is_in_pass = False
-            lockstep.end_batch()
-        self._is_exhausted = True
-        lockstep.end_epoch()
-
-
-class PreparedEvaluationLoader(EvaluationLoader):
-    """An evaluation loader that the script iterates itself."""
-
-    def __iter__(self) -> Iterator[Any]:
-        return _as_active(self, super().__iter__())
-
-
-def _as_active(loader: LoaderWrapper, batches: Iterator[Any]) -> Iterator[Any]:
-    """Let `gradient_state` name the script's `loader` at each batch, instead of the copy that has read the batch."""
-    state = GradientState()
-
-    def replace(old: Any, new: Any) -> None:
-        state.dataloader_references = [new if each is old else each for each in state.dataloader_references]
-
-    for batch in batches:
-        if (copy := state.active_dataloader) is None or isinstance(copy, LoaderWrapper):  # The copy has ended.
-            yield batch
-            continue
-        vars(loader).update(end_of_dataloader=copy.end_of_dataloader, remainder=copy.remainder)
-        replace(copy, loader)
-        try:
-            yield batch
-        finally:
-            replace(loader, copy)
-
-
-class SkippingLoader(LoaderWrapper):
-    """Reads the next epoch of the training loader without its first batches."""
-
-    def __init__(self, loader: TrainingLoader, skipped: int) -> None:
-        super().__init__(loader, loader._lockstep)
-        self._skipped = skipped
-
-    def __len__(self) -> int:
-        return len(self._loader) - self._skipped
-
-    def __iter__(self) -> Iterator[Any]:
-        self._loader.skipped = self._skipped
-        return iter(self._loader)
