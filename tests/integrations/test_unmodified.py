@@ -85,7 +85,7 @@ def test_ctrl_c_saves_no_result_and_a_resume_ends_with_the_plain_weights(project
                     run.wait_for((here / "out/checkpoint-4").exists)
                     run.process.send_signal(signal.SIGINT)
                 said = run.expect_exit(code) + joiner.expect_exit(code)
-        assert not re.search(r"Traceback|\b(workers?|ranks?|bsp|servers?)\b", said)
+        assert not re.search(r"Traceback|(?<!--)\b(workers?|ranks?|bsp|servers?)\b", said)
         assert (here / "out/model.safetensors").exists() == (not code)
     torch.testing.assert_close(weights(here / "out"), weights(tmp_path / "plain"), rtol=0, atol=1e-5)
     assert files(there / "out") == ["steps.txt"]  # The script writes that itself.

@@ -287,6 +287,14 @@ class Arrangement(_Tagged):
     """Beside `measured_s`, whether several machines compute on one CPU or GPU."""
 
 
+class RepeatedWork(_Tagged):
+    """The part of a step that `machines` do not share. `lines` has the advice, if that part is large."""
+
+    step_s: float = 0.0
+    repeated_s: float = 0.0
+    lines: list[str] = []
+
+
 # Servers
 
 
@@ -543,7 +551,7 @@ def applied_rounds(attempts: Iterable[Round], closed: int) -> int:
 
 _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
-    | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement)
+    | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement | RepeatedWork)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
     | (TrainingStage | Backend | Memory | Progress | Slot | Status | Machine | MachineTraffic | Code | EndedEarly),
     strict=False,

@@ -31,6 +31,8 @@ def closing_lines(folder: Path, summary: Summary) -> list[str]:
         totals += "" if row.loss is None else f" The last loss was {row.loss:.4g}."
         totals += f" The loss was NaN or infinite {times(row.not_finite)}." if row.not_finite else ""
     lines = [totals, *speed_line(replay(folder / LEADER_LOG, ev.Arrangement, ev.Step, ev.Resume)).splitlines()]
+    for latest in deque(replay(folder / LEADER_LOG, ev.RepeatedWork), maxlen=1):
+        lines += latest.lines
     if summary.has_ended_early:
         hint = f" Continue with --resume {folder}" if checkpoint_folder.any_saved(folder) else ""
         lines.append(f"Ctrl-C has ended this run early, so its model is partly trained.{hint}")

@@ -12,6 +12,7 @@ Read it in this order:
    `speed.py`. `whole_step.py` covers a first step with several models. `memory_watch.py` and `memory_limits.py`
    cover a way that does not fit.
 5. `side_calls.py` times the calls that train nothing, and `frozen_models.py` divides those of `prepare_frozen`.
+   `repeated_work.py` measures what stays unshared, and suggests `--workers`.
 6. `differentiation.py` serves the backward passes that only one machine can make.
 7. `sum_compression.py` chooses the bits of the gradient sum, also for a way that the job has given.
 

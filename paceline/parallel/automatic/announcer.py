@@ -27,12 +27,14 @@ class Announcer:
         on_event: Receives the fields of an event.
         steps: The number of steps so far.
         places: Identifies each machine's host and device.
+        profile: That of the latest choice, with the machines that it has left out.
     """
 
     def __init__(self, mesh: LinkMesh) -> None:
         self.on_event: Callable[..., object] = lambda **_: None
         self.steps = 0
         self.places: Sequence[object] = range(mesh.size)
+        self.profile: Profile | None = None
         self._mesh = mesh
         self._machine_count = mesh.size
         self._announced: Way | None = None
@@ -44,6 +46,7 @@ class Announcer:
         """Announce a way before it takes effect. Its `step_s` is 0 if nothing has been timed."""
         if not self._mesh.is_leader:
             return
+        self.profile = profile
         way = chosen.way
         machines = self._mesh.machines
         candidates = self._candidate_lines(profile, chosen) if chosen.step_s else []

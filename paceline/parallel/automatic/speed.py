@@ -56,7 +56,7 @@ def largest_loss(profile: Profile, way: Way, observed: Sequence[StepTimes], mach
     )
     losses_s = {
         link: min(each.waited_s for each in own),
-        "every machine repeats some work, such as loading batches and stepping the optimizer": (
+        "every machine repeats some work, such as loading batches, frozen models and the optimizer's step": (
             busiest.script_s * (1 - 1 / count) + busiest.overhead_s + max(0.0, mean_s - balanced_s)
         ),
     }

@@ -77,6 +77,7 @@ class SharedGradients(Backlog):
         passes: The backward passes since the last sum.
         sums: The number of sums so far.
         has_common_gradients: Whether every rank has computed some gradients by itself since the last `finish`.
+        around_shared_work: Returns a scope for each block of `timed` that the machines share.
         model_s: The time spent in `timed`, without waits.
         overhead_s: The time spent in `overhead` outside the model, which one process would not need.
         undisturbed_s: The time spent in `undisturbed`, and `undisturbed_size` the size of those passes.
@@ -84,6 +85,7 @@ class SharedGradients(Backlog):
 
     def __init__(self, placement: Placement, channel: Channel, total: gradient_sums.GradientSum) -> None:
         self.after_backward: list[Callable[[], None]] = []
+        self.around_shared_work: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.queue = BackwardQueue()
         self.may_wait = False
         self.expected_passes = 1
@@ -424,17 +426,20 @@ class SharedGradients(Backlog):
         self.total.discard()
 
     @contextlib.contextmanager
-    def timed(self, counts: bool = True) -> Iterator[None]:
-        """Count a block as time in the model, apart from its waits."""
+    def timed(self, counts: bool = True, is_shared: bool = True) -> Iterator[None]:
+        """Count a block as time in the model, apart from its waits. Unless it `is_shared`, every rank computes it."""
+        scope = self.around_shared_work() if is_shared else contextlib.nullcontext()
         if self.is_timed or not counts or not isinstance(self._channel, LinkChannel):
-            yield
+            with scope:
+                yield
             return
         mesh = self._channel.mesh
         self.is_timed = True
         began_s = time.perf_counter()
         waited_s = mesh.waited_s
         try:
-            yield
+            with scope:
+                yield
         finally:
             self.is_timed = False
             self.model_s += time.perf_counter() - began_s - (mesh.waited_s - waited_s)

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from paceline.errors import DataError
 from paceline.log import notice
 from paceline.model.tensor_bytes import remove_gradient_hooks
+from paceline.parallel.automatic.repeated_work import RepeatedWork
 from paceline.parallel.forward_wrapper import remove_wrappers
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
@@ -123,6 +124,10 @@ class SplitPreparation(Preparation):
             adaptive.chooser.announcer.on_event = functools.partial(
                 context.log.write, "arrangement", is_joined=job.is_open
             )
+        if job.command and job.is_pooled and self._mesh.is_leader and split.shared is not None:
+            fits_whole = split.memory is not None and split.memory.fits_whole()
+            on_event = functools.partial(context.log.write, "repeated_work")
+            stepper.repeated_work = RepeatedWork(split.shared, adaptive, job, fits_whole, on_event)
         stepper.clipper = SplitClipper(stepper.windows, job, split)
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))

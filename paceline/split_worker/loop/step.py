@@ -18,6 +18,7 @@ from paceline.codecs.automatic import SumTimes
 from paceline.errors import PacelineError
 from paceline.exchange.interfaces import Contribution, StepResult
 from paceline.model import trees
+from paceline.parallel.automatic.repeated_work import RepeatedWork
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline import Pipeline, Span
 from paceline.parallel.pipeline.reviews import StepFindings
@@ -97,15 +98,22 @@ class SplitStepper(Stepper):
         self._random_hashes: dict[str, str] = {}
         self.frozen_models: list[nn.Module] = []
         """Those that `prepare_frozen` has got before `split` exists."""
+        self.repeated_work: RepeatedWork | None = None
+        """Only the leader of a command's machines has one."""
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
+        repeated = self.repeated_work
+        ends_step = optimizer_index == len(self.windows) - 1 and self.is_due
         try:
-            self._step(optimizer_index, skipped)
+            with contextlib.nullcontext() if repeated is None else repeated.excluding():
+                self._step(optimizer_index, skipped)
         except Exception as error:
             # paceline's own errors end or restart the run. After another, the machines' weights may differ.
             if isinstance(self.split.mesh, LinkMesh) and not isinstance(error, PacelineError):
                 self.split.mesh.on_exception(error, "optimizer.step()")
             raise
+        if repeated is not None and ends_step:
+            repeated.after_step()
 
     def _step(self, optimizer_index: int, skipped: bool) -> None:
         whole = self.split.whole
