@@ -225,6 +225,9 @@ class Job:
     """The program of `paceline run` with its arguments, in place of `script`. Give it after `--`."""
     offer_project: bool = False
     """Let joining machines fetch the working directory, without its dotfiles, ignored files and keys."""
+    main_process: Literal["auto", "all", "first"] = "auto"
+    """On which `machines` a library's `is_main_process`, `is_global_zero` and `should_save` are true. With "first",
+    what a program uploads, deletes or logs under them happens once. "auto" is "all" with a hint."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.

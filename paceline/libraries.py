@@ -219,6 +219,7 @@ LIGHTNING = Library(
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop": (
             "_broadcast_sigterm_tensor _should_check_val_fx"
         ),
+        "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector": "resume_start",
         "lightning.pytorch.trainer.connectors.logger_connector.result": "_Metadata _ResultMetric _Sync",
         "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector": "_register_signal",
     },

@@ -50,6 +50,7 @@ GROUPS = {
         "argv",
         "command",
         "offer_project",
+        "main_process",
         "patch_torch",
     ),
 }

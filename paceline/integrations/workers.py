@@ -46,6 +46,8 @@ def adopted_worker(front_end: str) -> BaseWorker:
     """Return the worker for a library that a program of `paceline run` uses without knowing of paceline."""
     lockstep = lockstep_for(front_end, None)
     lockstep.on_stopped = end_stopped_program
+    if (channel := Channel.of_this_process()) is not None:
+        lockstep.on_training = lambda is_training: channel.report_training(is_training, lockstep.loop.has_only_copy)
     return lockstep.worker
 
 

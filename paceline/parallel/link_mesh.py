@@ -28,6 +28,7 @@ from paceline.model.tensor_bytes import as_bytes, from_bytes
 from paceline.parallel.control_rounds import Announcement, ControlRounds, Outgoing, is_tree, routes
 from paceline.parallel.deadlock import DeadlockDetector, Traffic
 from paceline.parallel.failure import FirstFailure
+from paceline.parallel.meetings import POLL_S, MachineMeetings
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh
 
 Found = TypeVar("Found")
@@ -74,6 +75,13 @@ class PeerLinks(Protocol):
         """Return whether messages reach `peer` without passing through the server."""
 
 
+class Lender(Protocol):
+    """Reads and writes the whole tensor of a `TensorShard` that other machines hold. See `solo/lending.py`."""
+
+    def read(self, shard: Any) -> Tensor: ...
+    def write(self, shard: Any, whole: Tensor) -> None: ...
+
+
 class LinkMesh(RankMesh):
     """A pipeline's ranks, which may have unlike devices. It creates no process group.
 
@@ -86,7 +94,11 @@ class LinkMesh(RankMesh):
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
         listeners: By topic, a function that takes its messages and their machines at once, in the links' thread.
         find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the current way cannot.
+        lending: Reaches other machines' weights in a solo call. It exists once the model is split.
     """
+
+    meetings: MachineMeetings
+    lending: Lender
 
     def __init__(
         self,
@@ -104,6 +116,7 @@ class LinkMesh(RankMesh):
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None
         self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
+        self.meetings = MachineMeetings(self)
         self._is_closed = False
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
@@ -156,6 +169,11 @@ class LinkMesh(RankMesh):
             self._deadlocks.sent[machine] += 1
         self.links.post(machine, topic, payload)
 
+    @property
+    def sent_messages(self) -> int:
+        """The number of messages that this machine has sent to the others."""
+        return sum(self._deadlocks.sent[machine] for machine in self.machines)
+
     def spread(self, topic: str, payload: Bytes) -> None:
         """Send a message to all other ranks, through this one's neighbours. One of `post` may overtake it."""
         if is_tree(self.size):
@@ -172,12 +190,18 @@ class LinkMesh(RankMesh):
 
     def _machine(self, peer: int) -> int:
         """A negative number stands for the server."""
+        if peer >= self.size:
+            raise ScriptError("the program reads an output of a machine that has left", "call the model again")
         return peer if peer < 0 else self.machines[peer]
 
     def keep(self, ranks: Sequence[int]) -> None:
         """Continue with these ranks only, and number them from 0. All ranks call this, and the leader is kept."""
         self.barrier("leaving machines out")
         self.on_leaving([machine for rank, machine in enumerate(self.machines) if rank not in ranks])
+        self.renumber(ranks)
+
+    def renumber(self, ranks: Sequence[int]) -> None:
+        """Do this rank's part of `keep`, without communication."""
         self.machines, self.rank = [self.machines[rank] for rank in ranks], ranks.index(self.rank)
         self.size, self.parallel = len(ranks), dataclasses.replace(self.parallel, pipeline=len(ranks))
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
@@ -225,22 +249,28 @@ class LinkMesh(RankMesh):
             if is_closed:
                 what = "the model is used after its machines have left the run, and each holds only its stages"
                 raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
-            if not (works and self.backlog.work()):
+            if not (works and (self.backlog.work() or self.meetings.serve())):
                 self._await_news(news, is_for_peers=works)
 
     def _await_news(self, seen: int, is_for_peers: bool) -> None:
         began_s = time.monotonic()
         has_stalled = False
-        while not self._wait_for_news(
-            seen, min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exceptions else PATIENCE_S)
-        ):
+        meetings = self.meetings
+        patience_s = min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exceptions else PATIENCE_S)
+        while not self._wait_for_news(seen, min(patience_s, POLL_S) if meetings.is_active else patience_s):
             waited_s = time.monotonic() - began_s
             if waited_s > CONTROL_TIMEOUT_S:
                 raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
             if waited_s >= STALL_S and not has_stalled:
                 has_stalled = True
                 self._advance(self._rounds.on_stall)
-            if is_for_peers and self.peers and self._is_deadlocked(seen):
+            meetings.check_absence()
+            if not (is_for_peers and self.peers and self._is_deadlocked(seen)):
+                continue
+            if meetings.resolves_deadlock:
+                meetings.resolve_deadlock()
+                return
+            if waited_s >= patience_s:
                 what = f"the ranks of a worker have diverged: all wait, rank {self.rank} after {self.last_call!r}"
                 self.fail_diverged(ScriptError(what, SAME_CALLS))
 
@@ -254,7 +284,8 @@ class LinkMesh(RankMesh):
             is_new = traffic != detector.stalled.get(self._own_machine)
             detector.stalled[self._own_machine] = traffic
             is_deadlocked = detector.is_deadlocked(self.machines)
-        for peer in self.peers if is_new else ():
+        # The others must not end the run over a deadlock that this machine resolves.
+        for peer in self.peers if is_new and not self.meetings.resolves_deadlock else ():
             self.links.post(self._machine(peer), STALLED, msgspec.msgpack.encode(traffic))
         return is_deadlocked
 
@@ -289,6 +320,8 @@ class LinkMesh(RankMesh):
             return [own for _ in sources]
         if self._divergence is not None:
             raise self._divergence
+        if self.meetings.is_solo:
+            raise self.meetings.needs_others(name)
         if self._failed_places:
             self._meet_after_exceptions()
         self._advance(lambda: rounds.start(name, own, sources))
@@ -319,6 +352,11 @@ class LinkMesh(RankMesh):
             for peer in self.peers:
                 self.post(peer, RAISED, msgspec.msgpack.encode(description))
         self._failed_places.append(f"{place} of machine {self._own_machine}" if is_own_work else place)
+
+    @property
+    def is_between_passes(self) -> bool:
+        """Whether this machine has left no shared pass or gradient sum unfinished."""
+        return not (self._failed_places or self.backlog.is_accumulating)
 
     def _meet_after_exceptions(self) -> None:
         name = f"an exception in {', '.join(self._failed_places)}"

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -17,6 +17,8 @@ from torch import Tensor
 from paceline.config.parallel import Parallel
 from paceline.errors import PacelineError, ScriptError
 from paceline.parallel.failure import FirstFailure
+
+Result = TypeVar("Result")
 
 CONTROL_TIMEOUT_S = 30 * 86_400.0
 """Followers wait for as long as their leader waits for other workers. The runtime detects failed ranks separately."""
@@ -47,6 +49,37 @@ class Backlog:
         """Also add what other ranks have computed, so that `.grad` is complete."""
 
 
+class Meetings:
+    """Decides whether all ranks make a call. In this base class they must; `parallel/solo/` has that of machines.
+
+    Attributes:
+        is_solo: Whether this rank is in a call that the others do not make.
+        solo_calls: The number of such calls so far.
+    """
+
+    is_solo = False
+    solo_calls = 0
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the script may be inside its training loop."""
+        return True
+
+    def run(self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
+        """Call `function`, with `is_solo` set unless all ranks do. If it `can_repeat`, `surviving` applies to it."""
+        return function()
+
+    def surviving(self, function: Callable[[], Result]) -> Result:
+        """Call `function`. If it waits for a rank that has failed after training, the leader repeats it alone."""
+        return function()
+
+    def before_write(self) -> None:
+        """Keep the followers from changing weights that a solo call of the leader has yet to read."""
+
+    def end_script(self) -> None:
+        """Wait for the other ranks at the end of the script, and serve their solo calls meanwhile."""
+
+
 class RankMesh(ABC):
     """Connects the ranks of one worker. All must call its collectives in the same order, from one thread at a time.
 
@@ -67,6 +100,7 @@ class RankMesh(ABC):
         self.spans_hosts = False
         """Whether some ranks are on other hosts, so that sending weights is slow."""
         self.backlog = Backlog()
+        self.meetings = Meetings()
         self.calls, self.last_call = 0, ""
         """The number of control operations that this rank has started, and the name of the latest."""
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
+from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -17,8 +18,11 @@ from paceline.model import scratch
 from paceline.model.replica.cpu import check_buffer
 from paceline.model.spec import BufferSpec
 from paceline.model.tensor_bytes import dtype_name, flat
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.region import Region
+
+Result = TypeVar("Result")
 
 CHUNK_BYTES = 4 << 20
 NEW_MODEL = "load model.state_dict() into a new model, and change that one"
@@ -156,9 +160,38 @@ class TensorShard:
                     target.copy_(dense)
 
     def load(self, whole: Tensor) -> None:
-        """Copy this rank's elements from a whole tensor, without communication unless that is a `WholeTensor`."""
+        """Copy this rank's elements from a whole tensor, and in a solo call those of the others too."""
         self.mesh.backlog.drain()
-        whole = whole.clone() if hasattr(whole, "to_local") else whole
+        plain = whole.clone() if hasattr(whole, "to_local") else whole
+        meetings = self.mesh.meetings
+        # In the loop, a guarded load is a brief swap for sampling, and the steps compare the replicas in any case.
+        if self.is_replicated and meetings.is_training:
+            self._copy_own_part(plain)
+        else:
+            meetings.run("loading weights", lambda: self._load(plain))
+
+    def maybe_solo(self, name: str, function: Callable[[], Result]) -> Result:
+        """Call a function that reads or writes the whole tensor. A replicated one needs no other rank in any case."""
+        return function() if self.is_replicated else self.mesh.meetings.run(name, function)
+
+    def read_solo(self) -> Tensor:
+        """Return the whole tensor in a solo call. The caller must not change it."""
+        assert isinstance(self.mesh, LinkMesh)
+        return self.mesh.lending.read(self)
+
+    def write_solo(self, whole: Tensor) -> None:
+        """Send new values to the tensor's other holders in a solo call."""
+        assert isinstance(self.mesh, LinkMesh)
+        self.mesh.lending.write(self, whole)
+
+    def _load(self, whole: Tensor) -> None:
+        if self.mesh.meetings.is_solo:
+            self.write_solo(whole)
+        elif not self.is_replicated:
+            self.mesh.meetings.before_write()
+        self._copy_own_part(whole)
+
+    def _copy_own_part(self, whole: Tensor) -> None:
         if self.region is not None:
             self.value.copy_(self.region.take(whole.detach()))
 

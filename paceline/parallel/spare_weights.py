@@ -91,10 +91,12 @@ class SpareWeights:
         return name in self._tensors
 
     def _digest(self, name: str, value: Tensor, is_held: bool) -> str:
-        if is_held:
-            return digest_of(value)
+        return digest_of(value) if is_held else self.digest(name, value.dtype)
+
+    def digest(self, name: str, dtype: torch.dtype) -> str:
+        """Return the hash of a spare in this dtype, or an empty string if there is none."""
         if (spare := self._tensors.get(name)) is None:
             return ""
-        digest = digest_of(spare.to(value.dtype))
+        digest = digest_of(spare.to(dtype))
         scratch.evict(spare)
         return digest

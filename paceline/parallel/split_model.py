@@ -37,6 +37,7 @@ from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard, local_gradients
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.shared_model import SharedModel
+from paceline.parallel.solo.takeover import Takeover
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import apply_tensor_parallel
@@ -63,6 +64,7 @@ class SplitModel:
         shared: Handles the script's calls into a pipeline, or into a model on joined machines.
         adaptive: Holds the way of joined machines, unless the job sets a pipeline.
         compression: Compresses the gradient sum of joined machines, unless the job sets a pipeline.
+        takeover: Lets the first of joined machines finish without the others.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
@@ -106,6 +108,10 @@ class SplitModel:
         if self.shared is not None:
             self.shared.gradients.after_backward.append(self.whole.forget_gradients)
         self.state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
+        self.takeover: Takeover | None = None
+        if self.shared is not None and isinstance(mesh, LinkMesh):
+            shards = [*self.shards, *self.buffers]
+            self.takeover = Takeover(self.shared, self.adaptive, shards, mesh, self._update_regions)
 
     @property
     def pipeline(self) -> Pipeline | None:
@@ -125,6 +131,11 @@ class SplitModel:
         """This rank's lasting copies of other stages' weights, if it is a pipeline's alone and spans hosts."""
         is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
         return self.shared.spares if self.shared and is_only_pipeline and self.shared.spares.are_lasting else None
+
+    def check_has_stages(self, what: str) -> None:
+        """Raise TrainError if `what` needs a pipeline stage whose machine has left after training."""
+        if self.takeover is not None:
+            self.takeover.check_has_stages(what)
 
     def check_same_model(self, model: nn.Module) -> None:
         """Raise ModelError unless `model` has exactly the parameters that were split."""

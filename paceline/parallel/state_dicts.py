@@ -78,11 +78,13 @@ class WholeStateDicts:
             if (tied := reference()) is not None and state.get(first_key) is tied:
                 state[key] = state[first_key].detach()
                 continue
-            state[key] = self._entry(shard)
+            state[key] = shard.maybe_solo("state_dict()", functools.partial(self._entry, shard))
             self._latest[shard] = key, weakref.ref(state[key])
 
     def _entry(self, shard: TensorShard) -> Tensor:
         with torch.inference_mode(False):
+            if self._mesh.meetings.is_solo and not shard.is_replicated:
+                return entry_for(shard, scratch.evict(scratch.empty(shard.shape, shard.dtype).copy_(shard.read_solo())))
             return entry_for(shard, gather_whole(shard) if self._spares is None else share_whole(shard, self._spares))
 
     def _load(
@@ -96,15 +98,19 @@ class WholeStateDicts:
             key, current = prefix + attribute, getattr(module, attribute)
             if not isinstance(whole := state.get(key), Tensor) or whole is current or _is_open(shard):
                 continue
-            if isinstance(shard, BufferShard) and not shard.is_held and whole.shape == current.shape:
-                continue  # Other stages keep a copy that the script can read, and PyTorch loads it.
             if whole.shape == shard.shape:
                 shard.load(whole)
-            else:
+            if isinstance(shard, BufferShard) and not shard.is_held and whole.shape == current.shape:
+                continue  # Other stages keep a copy that the script can read, and PyTorch loads it.
+            if whole.shape != shard.shape:
                 errors.append(f"size mismatch for {key}: got {tuple(whole.shape)}, but the model has {shard.shape}.")
             state[key] = current  # PyTorch goes on to copy it onto itself
 
     def _save_pretrained(self, module: nn.Module, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        write = functools.partial(self._write_pretrained, module, save, args, kwargs)
+        return self._mesh.meetings.run("save_pretrained()", write, can_repeat=True)
+
+    def _write_pretrained(self, module: nn.Module, save: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         """Let only the leader write, and keep the other ranks from reading the files before they are complete."""
         call = inspect.signature(save).bind(*args, **kwargs)
         call.arguments["is_main_process"] = self._mesh.is_leader and call.arguments.get("is_main_process", True)
@@ -117,7 +123,8 @@ class WholeStateDicts:
             result = self.write(module, lambda state: save(**given | {"state_dict": state}), keeps_spares)
         else:
             result = save(*call.args, **call.kwargs)
-        self._mesh.barrier("the end of save_pretrained()")
+        if not self._mesh.meetings.is_solo:
+            self._mesh.barrier("the end of save_pretrained()")
         return result
 
 

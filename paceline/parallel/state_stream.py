@@ -64,6 +64,8 @@ class StateStream:
         trained_bytes = sum(shard.nbytes for shard in self._remote if not shard.is_frozen)
         self._progress = TransferProgress("collecting the weights", trained_bytes)
         try:
+            if self._mesh.meetings.is_solo:
+                return write() if self._mesh.is_leader else None
             if self._mesh.is_leader:
                 try:
                     return write()
@@ -83,6 +85,8 @@ class StateStream:
             return self._gathered[shard]
         if _is_on_leader(shard):
             return _dense(shard, shard.value)
+        if self._mesh.meetings.is_solo:
+            return _dense(shard, shard.read_solo())
         if shard not in self._arrived:
             shards = self._with_next(shard)
             self._mesh.broadcast([each.name for each in shards], name=REQUEST)

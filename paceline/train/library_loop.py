@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from torch import Tensor
 
@@ -15,6 +15,8 @@ from paceline.train.step import Stepper
 if TYPE_CHECKING:
     from paceline.parallel.turns.black_box import LibraryPass
     from paceline.parallel.turns.evaluation import EvaluationInTurns
+
+Result = TypeVar("Result")
 
 
 class LibraryLoop:
@@ -35,6 +37,27 @@ class LibraryLoop:
     def begin_pass(self) -> bool:
         """Return whether a pass over the training data may yield batches. Raises Stopped if training has ended."""
         return True
+
+    def begin_training(self) -> None:
+        """Report that a training phase is about to be prepared."""
+
+    def begin_epoch(self) -> None:
+        """Report that a pass over the training data is about to draw its order."""
+
+    def end_training(self, is_certain: bool) -> None:
+        """Report that the training loop has ended. Unless that `is_certain`, another epoch may follow."""
+
+    @property
+    def has_only_copy(self) -> bool:
+        """Whether this process may hold weights that no other has."""
+        return False
+
+    def maybe_solo(self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
+        """Call a function that uses the model, and that the program may have guarded for its main process.
+
+        If it `can_repeat`, it is called again after another machine's failure has interrupted it.
+        """
+        return function()
 
     def first_batch(self, length: int) -> int:
         """Return the batch with which an epoch of `length` batches starts, before it wraps around."""
@@ -158,3 +181,7 @@ class RunLoop(LibraryLoop):
     @property
     def has_deferred_gradients(self) -> bool:
         return self._stepper.has_deferred_gradients
+
+    @property
+    def has_only_copy(self) -> bool:
+        return self._context.job.parallel.ranks > 1

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import math
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,7 +17,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
-from paceline.integrations.huggingface import process_state
+from paceline.integrations.huggingface import main_process, process_state, saved_folders
 from paceline.integrations.huggingface.accelerator_loaders import (
     PreparedEvaluationLoader,
     SkippingLoader,
@@ -110,6 +112,7 @@ class Accelerator(WorkerAccelerator):
             register_missed_schedulers(self._watched_optimizers)
             self._watch_schedulers()
             self.start_training(models, wrappers)
+            saved_folders.share_names(self._lockstep, self.project_dir)
             wrappers[0].optimizer.register_step_pre_hook(self._before_step)
             self._expect_passes()
         return prepared
@@ -207,6 +210,18 @@ class Accelerator(WorkerAccelerator):
             check.on_step(self._batches_in_step)
         self._batches_in_step = 0
 
+    def end_training(self) -> None:
+        """Finish the trackers. From now on, another machine's failure does not fail the run."""
+        self._lockstep.end_training()
+        super().end_training()
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this process passes the guard. The job's `main_process` says on which machines it does."""
+        if hasattr(self, "_lockstep"):  # A copy in a loader's process has none.
+            main_process.mention_setting(self._lockstep, sys._getframe(1).f_globals.get("__name__", ""))
+        return bool(super().is_main_process)
+
     def main_process_first(self) -> contextlib.AbstractContextManager[None]:
         """Run the block on worker 0 before the others."""
         return self._ordered(self.is_main_process)
@@ -261,6 +276,10 @@ class Accelerator(WorkerAccelerator):
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save as accelerate does, and also the training loader's position."""
+        save = functools.partial(self._save_state, *args, **kwargs)
+        return self._lockstep.loop.maybe_solo("save_state()", save, can_repeat=False)
+
+    def _save_state(self, *args: Any, **kwargs: Any) -> Any:
         self._lockstep.synchronize()
         with self._as_writer() if self.worker.process_rank else contextlib.nullcontext():
             folder = super().save_state(*args, **kwargs)

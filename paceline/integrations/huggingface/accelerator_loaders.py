@@ -110,6 +110,7 @@ class TrainingLoader(ShardedLoader):
         finally:
             self._is_in_pass = False
             lockstep.end_batch()
+            lockstep.loop.end_training(is_certain=False)
         self._is_exhausted = True
         lockstep.end_epoch()
 

@@ -12,6 +12,7 @@ from accelerate import DistributedType
 from accelerate.state import AcceleratorState, PartialState
 
 from paceline.errors import ScriptError
+from paceline.integrations.huggingface import main_process
 from paceline.train.lockstep import Lockstep
 
 LAUNCHER_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
@@ -55,6 +56,7 @@ def configure_process(lockstep: Lockstep, cpu: bool, collectives: bool = True) -
         lockstep.provide_process_group()
     with launcher_hidden():
         state = PartialState(cpu=cpu)
+    main_process.apply(lockstep)
     device = state.device if state.device.type == "cpu" else lockstep.worker.device
     if device.type != "cpu" and device.index is not None:  # The libraries may have selected GPU 0 since.
         torch.accelerator.set_device_index(device.index)
@@ -75,7 +77,8 @@ def as_one_process(is_main: bool | None = None) -> Iterator[None]:
     before = {name: getattr(PartialState(), name) for name in ONE_PROCESS | indices}
     _update(ONE_PROCESS | indices)
     try:
-        yield
+        with main_process.following_index() if indices else contextlib.nullcontext():
+            yield
     finally:
         _update(before)
 

@@ -335,6 +335,10 @@ class DistributedTrainer(TrainerResume):
         return super()._evaluate(*args, **kwargs)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        evaluate = functools.partial(self._run_evaluation_loop, dataloader, *args, **kwargs)
+        return self._lockstep.loop.maybe_solo("an evaluation", evaluate)
+
+    def _run_evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(dataloader, EvaluationLoader):  # A subclass has built it without the accelerator.
             dataloader = EvaluationLoader(dataloader, self._lockstep, divides=False)
         dataloader.is_division_optional = True
@@ -385,7 +389,7 @@ class LockstepCallback(transformers.TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._trainer.resume_state()
         self._lockstep.worker.expect_steps(state.max_steps)
-        self._trainer.accelerator.start_training([kwargs["model"]], [kwargs["optimizer"]])
+        self._trainer.accelerator.start_training([self._trainer.model], [self._trainer.optimizer])
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._trainer._skips_epoch = self._lockstep.worker.stopped
@@ -411,6 +415,7 @@ class LockstepCallback(transformers.TrainerCallback):
         control.should_training_stop |= self._lockstep.worker.stopped
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._lockstep.end_training()
         worker = self._lockstep.worker
         round = self._lockstep.loop.round
         loader = kwargs["train_dataloader"]

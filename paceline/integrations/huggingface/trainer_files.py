@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,6 +46,10 @@ class TrainerFiles(Base):
         return any(self._lockstep.loop.from_all_ranks(self._writes))
 
     def save_model(self, *args: Any, **kwargs: Any) -> Any:
+        save = functools.partial(self._save_on_all_ranks, *args, **kwargs)
+        return self._lockstep.loop.maybe_solo("save_model()", save)
+
+    def _save_on_all_ranks(self, *args: Any, **kwargs: Any) -> Any:
         """Let every rank join the writer's `_save`, which older versions of Transformers call only there."""
         outer, self._has_saved = self._has_saved, False  # push_to_hub() calls this method again.
         result = super().save_model(*args, **kwargs)
@@ -103,6 +108,7 @@ class TrainerFiles(Base):
     @contextlib.contextmanager
     def _readable(self, checkpoint: Any) -> Iterator[Any]:
         """Turn `resume_from_checkpoint` into a folder that this process can read."""
+        checkpoint = self._lockstep.writers_choice(checkpoint)
         if checkpoint:
             self._lockstep.loop.check_can_resume("resume_from_checkpoint")
         if checkpoint is True:

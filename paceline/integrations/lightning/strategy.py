@@ -6,6 +6,7 @@ import functools
 import inspect
 import math
 import signal
+import weakref
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,15 +16,18 @@ from torch.distributed.nn import all_gather as all_gather_with_gradients
 
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
+from paceline.integrations.lightning.hyperparameters import LayerHyperparameters
 from paceline.integrations.lightning.package import BaseFinetuning, CPUAccelerator, Strategy, rank_zero_only
 from paceline.integrations.lightning.reporter import Reporter
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.lightning.turns import EvaluationStepsInTurn, StepsInTurn
 from paceline.integrations.workers import lockstep_for
-from paceline.log import notice
 from paceline.model import batch_norm
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import TIMEOUT_S, LoopCheckpoints, ShardedLoader, of_source, reduce
+
+_layer_hyperparameters = weakref.WeakKeyDictionary[torch.nn.Module, LayerHyperparameters]()
+"""Those of each split module, which outlives its first Trainer."""
 
 
 class PacelineStrategy(Strategy):
@@ -76,7 +80,7 @@ class PacelineStrategy(Strategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return self.global_rank == 0
+        return self._lockstep.is_writer if self.worker.job.main_process == "first" else self.global_rank == 0
 
     @property
     def _trainer(self) -> Any:
@@ -96,6 +100,7 @@ class PacelineStrategy(Strategy):
         self._lockstep.provide_process_group()
         # With a process group, Lightning would ask the workers about SIGTERM before each batch.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+        self._follow_writers_checkpoint(trainer._checkpoint_connector)
         # A DistributedSampler would count some examples twice.
         trainer._accelerator_connector.use_distributed_sampler = False
         if not any(isinstance(callback, LockstepCallback) for callback in trainer.callbacks):
@@ -108,6 +113,15 @@ class PacelineStrategy(Strategy):
             self._evaluation_turns.module = self.lightning_module
             self._progress = LightningProgress(trainer)
             self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
+
+    def _follow_writers_checkpoint(self, connector: Any) -> None:
+        """Load the checkpoint that the writer has found. Lightning asks no strategy in a process that has none."""
+
+        def resume_start(checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+            del connector.resume_start
+            connector.resume_start(self._lockstep.writers_choice(checkpoint_path), *args, **kwargs)
+
+        connector.resume_start = resume_start
 
     def setup(self, trainer: Any) -> None:
         layer_sync = trainer._accelerator_connector._layer_sync
@@ -131,6 +145,9 @@ class PacelineStrategy(Strategy):
             raise ScriptError(what, "remove it, and call worker.clip_grad_norm_() in on_before_optimizer_step()")
         if self.worker.job.batch_size:
             trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
+        module = self.lightning_module
+        if self.worker.job.parallel.ranks > 1 and not self._lockstep.is_prepared:
+            _layer_hyperparameters[module] = LayerHyperparameters(module, module.hparams)
         originals = self.optimizers
         self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
         for prepared, original in zip(self.optimizers, originals, strict=True):
@@ -162,7 +179,8 @@ class PacelineStrategy(Strategy):
 
     def teardown(self) -> None:
         """Leave the model and the optimizer state where they are, because the run still uses them."""
-        self._remove_split_layers(self.lightning_module.hparams)  # Lightning pickles them when it starts again.
+        if layers := _layer_hyperparameters.get(self.lightning_module):
+            layers.remove_from(self.lightning_module.hparams)  # Lightning pickles them when it starts again.
         self.precision_plugin.teardown()
         self.accelerator.teardown()
         self.checkpoint_io.teardown()
@@ -225,16 +243,10 @@ class PacelineStrategy(Strategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         if self._lockstep.is_writer and not self._is_dry_run:  # Callbacks take a dry run's end for an exception.
-            self._remove_split_layers(checkpoint.get("hyper_parameters"))
+            if layers := _layer_hyperparameters.get(self.lightning_module):
+                given = checkpoint.get("hyper_parameters", {})
+                checkpoint["hyper_parameters"] = layers.completed(given, checkpoint.get("state_dict", {}))
             super().save_checkpoint(checkpoint, *args, **kwargs)
-
-    def _remove_split_layers(self, hyperparameters: Any) -> None:
-        """Remove the layers that `save_hyperparameters` has kept, because a split one cannot be pickled."""
-        if self._lockstep.is_prepared and self.worker.job.parallel.ranks > 1 and isinstance(hyperparameters, dict):
-            layers = set(map(id, self.lightning_module.modules()))
-            for name in [name for name, value in hyperparameters.items() if id(value) in layers]:
-                notice(f"the hyperparameter {name} is a split layer, so pass it to load_from_checkpoint() yourself")
-                del hyperparameters[name]
 
     def remove_checkpoint(self, filepath: Any) -> None:
         if self._lockstep.is_writer:
@@ -308,6 +320,10 @@ class LockstepCallback(Reporter):
         trainer.should_stop |= self._lockstep.worker.stopped
         self._lockstep.loop.expect_examples(None)
         super().on_train_batch_end(trainer)
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        super().on_train_end(trainer, module)
+        self._lockstep.end_training()
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         self._synchronize(trainer)

@@ -101,6 +101,15 @@ class AdaptiveModel(WayRunner):
     def _kind(self) -> WayKind[Any]:
         return self.arrangement.kind
 
+    @property
+    def evaluates_whole(self) -> bool:
+        return not (self._kind.has_stages or self._kind.divides_rows)
+
+    def continue_alone(self) -> None:
+        """Leave all further work to this machine, which has all weights and has dismissed the others."""
+        self.chooser = None
+        self.arrangement.use_among_members(Way("alone"), has_shrunk=True)
+
     # Choosing ---------------------------------------------------------------------------------------------------------
 
     def outline(self, work: Workload) -> Profile:

@@ -196,8 +196,17 @@ class Arrangement:
         with using_stand_ins():
             for callback in self.on_rearranged.values():
                 callback(False)
-        if len(members := way.members) < mesh.size:
-            mesh.keep(members)
+        has_shrunk = len(way.members) < mesh.size
+        if has_shrunk:
+            mesh.keep(way.members)
+        self.use_among_members(way, has_shrunk)
+
+    def use_among_members(self, way: Way, has_shrunk: bool) -> None:
+        """Use a way whose weights are in place, once the mesh has only its members."""
+        mesh = self._mesh
+        shared = self._shared
+        if has_shrunk:
+            members = way.members
             way = way.among_members()
             shared.channel.rank = mesh.rank
             self._placement.size = mesh.size

@@ -86,6 +86,11 @@ class Deliveries:
                 self._receive(source)
         release_operands()
 
+    def abandon(self) -> None:
+        """Expect nothing more, because the other machines have left."""
+        for expected in self._expected.values():
+            expected.clear()
+
     def _wait_for(self, source: int) -> None:
         self.waits += self._expected[source][0] is self._latest
         self._receive(source)

@@ -14,6 +14,7 @@ from torch import nn
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import capture_wrappers
 from paceline.parallel.sharing.dataflow import WITHOUT_STAGES
 from paceline.parallel.sharing.interception import Invocation
@@ -29,6 +30,30 @@ def configured_outputs(modules: Iterable[nn.Module]) -> Hashable:
     configs = {id(config): config for each in modules if (config := vars(each).get("config")) is not None}
     flags = ("output_hidden_states", *INNER_FLAGS)
     return tuple(repr(getattr(config, flag, None)) for config in configs.values() for flag in flags)
+
+
+class InferredSettings:
+    """The entries of the modules' configurations that are None, and that a forward pass may fill in.
+
+    A classifier infers its `problem_type` from the first labels, in code that only the last stage runs.
+    """
+
+    def __init__(self, modules: Iterable[nn.Module]) -> None:
+        configs = {id(config): config for each in modules if (config := vars(each).get("config")) is not None}
+        self._tables = [vars(config) for config in configs.values() if hasattr(config, "__dict__")]
+        self._unset = [(index, key) for index, table in enumerate(self._tables) for key in table if table[key] is None]
+
+    def spread(self, mesh: RankMesh) -> None:
+        """Give all ranks the plain values that any has filled in. All ranks call this, and only once counts."""
+        if not self._tables:
+            return
+        values = [(index, key, self._tables[index].get(key)) for index, key in self._unset]
+        own = [each for each in values if type(each[2]) in (bool, int, float, str)]
+        for filled in mesh.all_gather("the inferred settings", own):
+            for index, key, value in filled:
+                if self._tables[index].get(key) is None:
+                    self._tables[index][key] = value
+        self._tables = []
 
 
 def check_requested_outputs(module: nn.Module, kwargs: Mapping[str, Any]) -> None:

@@ -44,6 +44,11 @@ Scale = Callable[[Tensor], Tensor]
 class WayRunner(ABC):
     """Computes the script's calls in one way. All ranks make each call together, with the same inputs."""
 
+    @property
+    def evaluates_whole(self) -> bool:
+        """Whether each rank computes a call without gradients by itself, and tells the others nothing."""
+        return False
+
     def activate(self) -> None:  # noqa: B027
         """Prepare for the script's calls, because this way has been chosen."""
 
@@ -89,6 +94,7 @@ class SharedModel:
         steps: Returns the number of the script's steps, which a resumed run continues.
         micro_batches_run: Varies the seeds of passes that were not seen to draw.
         audit_budget: The time of the trials and audits.
+        route: Gets each call, and the function that shares it. It may compute the call on this rank instead.
         has_room: Returns whether this rank has memory to spare for an audit.
     """
 
@@ -118,6 +124,7 @@ class SharedModel:
         self.moves = Moves(self.placement, self.channel, self.gradients.hooks)
         self.snapshots = Snapshots()
         self.forecasts = Forecasts()
+        self.inferred_settings = huggingface.InferredSettings(model.modules())
         self.collector = Collector()
         self.stage_graphs = StageGraphs()
         self.open_passes: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -126,6 +133,7 @@ class SharedModel:
         self.micro_batches_run = 0
         self.audit_budget = Budget(mesh)
         self.has_room: Callable[[], bool] = lambda: True
+        self.route: Callable[[Call, Callable[[], Any]], Any] = lambda _, share: share()
         if isinstance(self.channel, LinkChannel):
             self.deliveries = Deliveries(self.channel, lambda: not self.placement.sharers)
 
@@ -143,6 +151,9 @@ class SharedModel:
 
     def start_call(self, start: Callable[[Call], Any], call: Call) -> Any:
         """Return `start(call)`, which may be a `Resumable`, and tell the other machines of an exception in it."""
+        return self.route(call, functools.partial(self._share_call, start, call))
+
+    def _share_call(self, start: Callable[[Call], Any], call: Call) -> Any:
         mesh = self.mesh
         if not isinstance(mesh, LinkMesh):
             return start(call)

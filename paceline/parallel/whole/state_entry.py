@@ -36,6 +36,8 @@ class _Copy:
                 "weights of that moment",
                 "clone the entries to keep them apart from the model, or call model.state_dict() again",
             )
+        if not shard.is_replicated:
+            shard.mesh.meetings.before_write()
         values.store(self.whole)
         self._digest = self._current_digest()
 
@@ -60,7 +62,7 @@ class StateEntry(Tensor):
             result = func(*args, **kwargs)
             for copy in copies:
                 if copy.whole._version != copy.version:
-                    copy.write_back()
+                    copy.shard.maybe_solo("writing to a state dict", copy.write_back)
                 if type(result) is Tensor and torch._C._is_alias_of(result, copy.whole):  # type: ignore[attr-defined]
                     result = _entry(copy, result)
         return result

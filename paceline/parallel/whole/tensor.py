@@ -155,18 +155,35 @@ def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
             raise ModelError(f"{name}() would change the shape or the memory of {first.source.name}", BEFORE_PREPARE)
         if name.endswith("_like") or name.startswith("new_"):
             return _create(func, first, args[1:], kwargs)
-        if func in _REDUCTIONS and (result := _reduce_shards(func, first, args[1:], kwargs)) is not None:
-            return result
+    for each in () if is_using_shards() else tree_leaves((args, kwargs)):
+        if isinstance(each, WholeTensor) and _is_staged_weight(each):
+            return each.source.layout.maybe_solo("using weights", lambda: _compute(func, args, kwargs))
+    return _compute(func, args, kwargs)
+
+
+def _is_staged_weight(tensor: WholeTensor) -> bool:
+    return not (tensor.source.is_gradient or tensor.source.layout.is_replicated)
+
+
+def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Run an operator that needs the values."""
+    name = func.overloadpacket.__name__
+    is_reduction = isinstance(args[0], WholeTensor) and func in _REDUCTIONS
+    if is_reduction and (result := _reduce_shards(func, args[0], args[1:], kwargs)) is not None:
+        return result
     given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
     written = tree_leaves([given.get(each.name) for each in func._schema.arguments if each.is_write])
     targets = [each for each in written if isinstance(each, WholeTensor)]
     for target in targets:
         target.source.layout.mesh.backlog.drain()
+        if _is_staged_weight(target) and not is_using_shards():
+            target.source.layout.mesh.meetings.before_write()
         operands = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor | int | float | complex)]
         target.source.check_same_operands([each for each in operands if not isinstance(each, WholeTensor)])
     if (
         len(written) == 1 == len(targets)
         and _is_elementwise(name)
+        and not targets[0].source.layout.mesh.meetings.is_solo
         and targets[0].is_aligned_with(targets[0].source.layout)
     ):
         _write_shards(func, targets[0].source, args, kwargs)
@@ -255,6 +272,8 @@ def _reduce_shards(func: Any, tensor: WholeTensor, args: Any, kwargs: dict[str, 
     source, layout = tensor.source, tensor.source.layout
     is_total = tensor.covers_source and tensor.numel() > 0 and len(args) < 2 and not kwargs and all(n > 0 for n in args)
     if not is_total or tensor.dtype not in (torch.float32, torch.float64) or layout.is_replicated or is_using_shards():
+        return None
+    if layout.mesh.meetings.is_solo:
         return None
     local = source.local
     own = func(local, *args).item() if local is not None and local.numel() and layout.is_primary else None

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from paceline.errors import ModelError
 from paceline.model.tensor_hashes import digest_of
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
-from paceline.parallel.shards import TensorShard, to_local
+from paceline.parallel.shards import ParameterShard, TensorShard, to_local
 from paceline.parallel.whole.scope import is_using_shards
 
 WHOLE_BLOCK = "`with worker.whole_parameters():`"
@@ -48,6 +49,9 @@ class SplitValues:
                 what = f"{self.name} is used inside a pipeline stage that does not hold all of it"
                 raise ModelError(what, "clone it before the model's call, or compute that term in the loop")
             return local.clone(memory_format=torch.contiguous_format)
+        if mesh.meetings.is_solo:
+            values = self._own_shard().read_solo() if local is None else local
+            return values.to(mesh.device, copy=True, memory_format=torch.contiguous_format)
         mesh.check_in(f"reading {self.name}")
         with torch.inference_mode(False), torch.no_grad():  # Gloo's threads cannot write to inference tensors.
             whole = torch.empty(layout.shape, dtype=layout.dtype, device=mesh.device)
@@ -62,10 +66,20 @@ class SplitValues:
         return whole
 
     def store(self, whole: Tensor) -> None:
-        """Keep this rank's elements of a whole tensor, without communication."""
+        """Keep this rank's elements of a whole tensor. Only a solo call sends the others theirs."""
+        if self.layout.mesh.meetings.is_solo and not (self.layout.is_held or is_using_shards()):
+            self._own_shard().write_solo(whole)
         if (local := self.local) is not None and self.layout.region is not None:
             local.copy_(self.layout.region.take(whole.detach()))
             self.mark_written()
+
+    def _own_shard(self) -> ParameterShard:
+        """Return the parameter that has these values. Other machines cannot find a gradient or a copy by its name."""
+        layout = self.layout
+        assert isinstance(layout.mesh, LinkMesh)
+        if not (isinstance(layout, ParameterShard) and self.tensor is layout.parameter):
+            raise layout.mesh.meetings.needs_others(f"this use of {self.name}")
+        return layout
 
     def mark_written(self) -> None:
         """Let autograd and the exchange notice a write to `local`."""

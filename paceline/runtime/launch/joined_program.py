@@ -32,7 +32,9 @@ def join_program() -> Joined:
     preparation.until_joined.close()
     random_states, print_error = rng_state.states(), sys.excepthook
     joining = _ProgramJoin(channel)
-    worker = begin(joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts)
+    worker = begin(
+        joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts, is_harmless=joining.is_harmless
+    )
     sys.excepthook = print_error  # The supervisor prints paceline's errors, and sets the exit code.
     rng_state.restore(random_states)
     return worker
@@ -59,6 +61,10 @@ class _ProgramJoin(RestartableJoin):
         mirror = "" if given.index else options.get("mirror", "")
         super().__init__(given.invitation, rank, {}, machine, mirror, preparation.origin, is_quiet=given.is_local)
         self.restart_at_exit()
+
+    def is_harmless(self, error: BaseException) -> bool:
+        """Return whether this is a further worker's own error after training. Machines ask their leader instead."""
+        return self.joined.group is None and self._channel.is_dispensable and not isinstance(error, PacelineError)
 
     def restart_after(self, error: BaseException | None) -> None:
         if not self.interrupts.was_received:

@@ -37,15 +37,16 @@ def begin(
     then: Callable[[], object] = lambda: None,
     on_exit_error: Callable[[PacelineError], object] = lambda _: None,
     interrupts: Interrupts | None = None,
+    is_harmless: Callable[[BaseException], bool] = lambda _: False,
 ) -> Joined:
     """Turn the running script into the joined worker. `then` is called once it has finished or was suspended, and
-    `on_exit_error` if leaving fails at interpreter exit."""
+    `on_exit_error` if leaving fails at interpreter exit. After an error that `is_harmless`, it leaves as usual."""
     spec, link, folder, log = joined.slot
     interrupts = interrupts or Interrupts()
     session = Session(spec, log, interrupts, folder, link, Joined, is_guest, joined.mesh, joined.lifecycle)
     worker = session.worker
     assert isinstance(worker, Joined)
-    lifetime = _ScriptLifetime(session, joined, then, on_exit_error)
+    lifetime = _ScriptLifetime(session, joined, then, on_exit_error, is_harmless)
     worker._leave = lifetime.leave
     try:
         session.begin(in_script=True)
@@ -163,9 +164,11 @@ class _ScriptLifetime:
         joined: JoinedRank,
         then: Callable[[], object],
         on_exit_error: Callable[[PacelineError], object],
+        is_harmless: Callable[[BaseException], bool],
     ) -> None:
         self._session = session
         self._then = then
+        self._is_harmless = is_harmless
         self._on_exit_error = on_exit_error
         self._joined = joined
         self._handlers = contextlib.ExitStack()
@@ -189,6 +192,7 @@ class _ScriptLifetime:
                 error is None
                 or isinstance(error, KeyboardInterrupt)
                 or (isinstance(error, SystemExit) and not error.code)
+                or self._is_harmless(error)
             ):
                 session.finish(early=session.is_guest and isinstance(error, KeyboardInterrupt))
             else:

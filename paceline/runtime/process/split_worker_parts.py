@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +57,18 @@ class SplitWorkerParts(WorkerParts):
         if not isinstance(mesh, LinkMesh) or mesh.failure() is not None or not (cause and is_out_of_memory(cause)):
             return None
         return mesh.first_failure.memory.explain(cause, mesh.machines[mesh.rank], step, job.restarts_for_memory)
+
+    def offer_to_leave(self, error: BaseException, job: Job) -> None:
+        mesh = self._mesh
+        is_scripts = isinstance(error, Exception) and not isinstance(error, PacelineError)
+        if not (is_scripts and isinstance(mesh, LinkMesh)) or self._commands.is_abandoned:
+            return
+        # A train function knows that it runs on several machines, so its assertion is a check of that machine.
+        if isinstance(error, AssertionError) and not job.command:
+            return
+        if mesh.is_between_passes:
+            with contextlib.suppress(PacelineError):  # `fail_ranks` returns it.
+                mesh.meetings.offer_to_leave(error)
 
     def fail_ranks(self, error: PacelineError) -> PacelineError:
         self._commands.is_abandoned = True  # The other ranks may be in any collective, or gone.

@@ -39,6 +39,9 @@ class WorkerParts:
         """Return the run's error if this is one of several machines, and `error` is its own failed allocation."""
         return None
 
+    def offer_to_leave(self, error: BaseException, job: Job) -> None:
+        """Let the worker's leader finish without this rank, if training is over. The call then does not return."""
+
     def fail_ranks(self, error: PacelineError) -> PacelineError | None:
         """Fail a split worker, and return the first error of any rank. None means that the caller must report it."""
         return None

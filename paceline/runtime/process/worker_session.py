@@ -190,6 +190,7 @@ class Session:
 
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
+        self._parts.offer_to_leave(error, self._job)
         text, device_fix = "", "" if self._mesh is None else misplaced_tensor_fix(error, self._mesh.device)
         if isinstance(error, PacelineError):
             mine = error

@@ -119,6 +119,21 @@ class Channel:
     def error(self) -> PacelineError | None:
         return by_name(found[0])(*found[1:]) if (found := self._read("end")) else None
 
+    def report_training(self, is_training: bool, has_only_copy: bool) -> None:
+        """Say that the library has begun or ended its training, and whether only this copy has some weights."""
+        if is_training:
+            (self.folder / "trained").unlink(missing_ok=True)
+        else:
+            self._write_once("trained", has_only_copy)
+
+    @property
+    def is_dispensable(self) -> bool:
+        """Whether the run can finish without this copy. One that has ended in order has handed its weights over."""
+        has_only_copy = self._read("trained")
+        return (
+            has_only_copy is not None and not self.assignment.is_writer and (self.has_reported_end or not has_only_copy)
+        )
+
     def report_output(self, folder: str | os.PathLike[str]) -> None:
         """Name the folder that the program's library saves to. The last one counts."""
         with contextlib.suppress(OSError):

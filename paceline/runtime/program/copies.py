@@ -169,6 +169,10 @@ class Copies:
 
     def _on_exit(self, index: int, code: int, may_start: bool) -> None:
         copy = self._running.pop(index)
+        if code and self._assignment.is_local and copy.channel.is_dispensable and not self._signal:
+            logger.warning("copy %d of the program has failed after training; see %s", index, copy.log)
+            self._carry_out(self._decisions.on_exit(index, 0, time.monotonic()))
+            return
         commands = self._decisions.on_exit(index, code, time.monotonic())
         if Restart(index) in commands and may_start and self._job.when_lost == "restart":
             logger.warning("the program's training process was killed, perhaps for lack of memory; starting it again")

@@ -124,6 +124,8 @@ class CustomOptimizer:
         """Surround `train()` or `eval()`, which need no communication where each rank has the state of its tensors."""
         if call != self._last_switch:  # Trainer repeats `train()` before each pass, which must not stall a pipeline.
             self._mesh.backlog.drain()
+            if self._is_pipelined:
+                self._mesh.meetings.before_write()
         self._last_switch = call
         self.take_edits()
         self.close_state()

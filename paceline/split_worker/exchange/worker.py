@@ -27,6 +27,7 @@ from paceline.model import scratch
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.sparse.embedding import refuse_embeddings
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.allreduce import SplitAllReduce
@@ -37,6 +38,7 @@ from paceline.split_worker.exchange.machines import MachinesExchange
 from paceline.split_worker.exchange.optimizer_placement import local_optimizers, shard_problem, steps_on_servers
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
+from paceline.split_worker.exchange.solo_state import SoloState
 from paceline.split_worker.exchange.state_view import StateView
 from paceline.split_worker.exchange.weights_file import WeightsFile
 from paceline.split_worker.exchange.whole_model import WholeModel
@@ -69,6 +71,7 @@ class SplitExchange(Exchange):
         self.inspections: Sequence[Inspection] = ()
         """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
         self._leader_copy: LeaderCopy | None = None
+        self._solo_state: SoloState | None = None
         self._own_state: dict[str, Any] = {}
         """The components of the worker state that every rank saves for itself."""
         self._share_buffers: Callable[[], object] = lambda: None
@@ -94,6 +97,9 @@ class SplitExchange(Exchange):
             self._share_buffers = commands.register_one_way("share buffers", split.share_loaded_buffers)
         if split.adaptive is not None:
             split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
+        if split.takeover is not None and isinstance(split.mesh, LinkMesh):
+            self._solo_state = SoloState(self._shards, split.mesh)
+            split.takeover.on_done = self._on_takeover
         if split.compression is not None and job.sum_codec != "none":
             self._own_state = {"gradient sum": split.compression}
         if split.memory is not None:
@@ -117,6 +123,10 @@ class SplitExchange(Exchange):
             self._inner = AllReduceExchange(self._client, self._meter, SplitAllReduce(*context, whole, commands))
         self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
         self.is_replaceable = self._inner.is_replaceable
+
+    def _on_takeover(self) -> None:
+        self._commands.is_abandoned = False  # No rank is left that could be out of step.
+        self._whole.follow_machines(is_renumbered=True)
 
     def _chooses_allreduce(self, split: SplitModel) -> bool:
         """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""
@@ -159,6 +169,7 @@ class SplitExchange(Exchange):
         return self._commands.lead(load, kind, name)
 
     def _collect_edits(self) -> None:
+        self._close_solo_state()
         if self._is_evaluation_abandoned:
             self._is_evaluation_abandoned = False
             while self._evaluations:
@@ -243,6 +254,7 @@ class SplitExchange(Exchange):
     def contribute(self, contribution: Contribution) -> StepResult:
         assert contribution.gradients is None
         assert not contribution.co_clipped
+        self._close_solo_state()
         found = self.inspections
         self.inspections = ()
         if not found:
@@ -315,13 +327,29 @@ class SplitExchange(Exchange):
         return int(self._read_status()[0])
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
-        if (custom := self._shards.custom.get(optimizer_index)) is not None:
-            if not custom.is_open:
-                self._whole.refresh_locally()
-                custom.open_state(self._is_state_for_all)
-        elif optimizer_index not in self._view.open_optimizers:
-            self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
+        custom = self._shards.custom.get(optimizer_index)
+        is_open = optimizer_index in self._view.open_optimizers if custom is None else custom.is_open
+        if not is_open:
+            meetings = self._commands.mesh.meetings
+            meetings.run("optimizer.state", lambda: self._show_state(optimizer_index), can_repeat=True)
         return self._shards.split.optimizers[optimizer_index].state
+
+    def _show_state(self, optimizer_index: int) -> None:
+        """Put the state of all ranks into the script's optimizer."""
+        self._shards.split.check_has_stages("the optimizer's state")
+        if self._solo_state is not None and self._commands.mesh.meetings.is_solo:
+            self._solo_state.open(optimizer_index)
+            return
+        self._close_solo_state()
+        if (custom := self._shards.custom.get(optimizer_index)) is not None:
+            self._whole.refresh_locally()
+            custom.open_state(self._is_state_for_all)
+        else:
+            self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
+
+    def _close_solo_state(self) -> None:
+        if self._solo_state is not None:
+            self._solo_state.close()
 
     @contextlib.contextmanager
     def state_only_on_leader(self) -> Iterator[None]:
@@ -329,6 +357,7 @@ class SplitExchange(Exchange):
         if self._view.open_optimizers or any(each.is_open for each in custom):  # The script may still be using it.
             yield
             return
+        self._close_solo_state()
         self._is_state_for_all = False
         try:
             yield
@@ -341,6 +370,7 @@ class SplitExchange(Exchange):
     def switching_mode(self, optimizer_index: int, call: str) -> contextlib.AbstractContextManager[object]:
         if (custom := self._shards.custom.get(optimizer_index)) is None:
             return super().switching_mode(optimizer_index, call)
+        self._close_solo_state()
         self._whole.refresh_locally()
         return custom.switching_mode(call)
 

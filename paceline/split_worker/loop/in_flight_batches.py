@@ -15,12 +15,14 @@ from torch import nn
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError
+from paceline.model.serialization import state_dicts
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
 from paceline.split_worker.loop import same_inputs
 from paceline.split_worker.loop.batch_weight import BatchWeight
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.metrics import LogCall, write_means
+from paceline.train import rng_state
 from paceline.train.data.gradient_tracker import GradientTracker, SparseArrivals
 from paceline.train.data.in_flight_batches import InFlightBatches
 
@@ -94,6 +96,7 @@ class SplitInFlightBatches(InFlightBatches):
         self.model_calls = same_inputs.ModelCalls(self._mesh)
         self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
         self._offers = same_inputs.BatchOffers()
+        self.always_sends_random_states = False
         self._readers = same_inputs.first_readers(self._mesh)
         self._stated: float | None = None
         self._stated_examples: float | None = None
@@ -219,10 +222,28 @@ class SplitInFlightBatches(InFlightBatches):
         own = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
         if isinstance(mesh, LinkMesh):
             offer = self._offers.offer(batch) if mesh.is_leader else None
-            first, offer = mesh.broadcast([own, offer], name="the next batch")
+            sends_states = mesh.meetings.may_have_drawn or self.always_sends_random_states
+            mesh.meetings.may_have_drawn = False
+            states = self._encode_random_states() if sends_states else b""
+            first, offer, states = mesh.broadcast([own, offer, states], name="the next batch")
+            self._adopt_random_states(states)
             if offer is not None:
                 return self._offers.adopt(offer, batch, own[0] != first[0], own[1] != first[1])
         return self._aligned(batch, *zip(*mesh.all_gather("the next batch", own), strict=True))
+
+    def share_random_states(self) -> None:
+        """Give all machines the leader's states, which code under a main-process guard may have advanced."""
+        self._adopt_random_states(self._mesh.broadcast(self._encode_random_states(), name="the next epoch"))
+
+    def _encode_random_states(self) -> bytes:
+        if not self._mesh.is_leader:
+            return b""
+        states = rng_state.states(with_devices=self.model_calls.have_like_devices)
+        return state_dicts.EncodedState(states, "the random states").to_bytes()
+
+    def _adopt_random_states(self, encoded: bytes) -> None:
+        if encoded and not self._mesh.is_leader:
+            rng_state.restore(state_dicts.from_bytes(encoded))
 
     def _aligned(self, batch: Any, batches: Sequence[int], rngs: Sequence[int]) -> Any:
         """Take the first reader's random state and batch, if the ranks' hashes of them differ."""

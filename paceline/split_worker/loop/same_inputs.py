@@ -140,6 +140,13 @@ class ModelCalls:
         """The tensors that `inputs` is the hash of. They are read only if the ranks' hashes differ."""
         self._unlike_draws = ""
         self._has_warned = False
+        self._solo_calls: int | None = None
+        """The number of solo calls before the current call, if that has set `inputs`."""
+
+    @property
+    def have_like_devices(self) -> bool:
+        """Whether the ranks' devices draw the same numbers from the same state."""
+        return not self._unlike_draws
 
     @contextlib.contextmanager
     def drawing_alike(self) -> Iterator[None]:
@@ -152,11 +159,16 @@ class ModelCalls:
     def before(self, _model: object, args: Any, kwargs: Any) -> None:
         self.rows = trees.count_examples((args, kwargs))
         is_compared = self._steps < FIRST_STEPS or self._steps % EVERY_STEPS == 0
+        self._solo_calls = None
         if is_compared and not self.inputs and torch.is_grad_enabled():
+            self._solo_calls = self._mesh.meetings.solo_calls
             tensors = [each.detach().to("cpu", copy=self._is_shared) for each in trees.dense_tensors((args, kwargs))]
             self.inputs, self._copies = checksum(tensors), tensors if self._is_shared else []
 
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
+        if self._solo_calls not in (None, self._mesh.meetings.solo_calls):  # The other ranks have not made this call.
+            self.inputs = 0
+            self._copies = []
         for tensor in trees.dense_tensors(output):
             if not isinstance(tensor, UnknownShape) and tensor.grad_fn is not None:
                 tensor.register_hook(own_hook(self._on_gradient))

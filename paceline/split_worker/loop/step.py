@@ -134,6 +134,8 @@ class SplitStepper(Stepper):
         if inspection is None:
             self.split.finish_gradients()
         self._record_timeline(self.split.pipeline)
+        if self.split.shared is not None:
+            self.split.shared.inferred_settings.spread(self.split.mesh)
         super().step(optimizer_index, any(skips))
         if (compression := self.split.compression) is not None:
             settle = compression.on_rejected if any(skips) else compression.on_applied

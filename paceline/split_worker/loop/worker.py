@@ -26,11 +26,13 @@ from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.divergence import DivergenceWatchdog
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.split_worker.loop.library_loop import MachinesLoop
 from paceline.split_worker.loop.metrics import LogCall, number_or_later
 from paceline.split_worker.loop.preparation import SplitPreparation
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.split_worker.loop.weight_average import SplitWeightAverage
+from paceline.train.library_loop import LibraryLoop
 from paceline.train.micro_batches import BatchLoss
 from paceline.train.preparation import Preparation
 from paceline.train.resume import object_registry
@@ -71,6 +73,11 @@ class SplitWorker(Worker):
         if isinstance(self._mesh, LinkMesh):
             granted = self._mesh.memory_bytes if self.device.type == "cpu" else None
             self._building.enter_context(file_backed_beyond((granted or free_bytes(torch.device("cpu"))) / 2))
+
+    def library_loop(self) -> LibraryLoop:
+        if isinstance(self._mesh, LinkMesh) and self.job.backend.acts_as_one_process:
+            return MachinesLoop(self._context, self._stepper, self._mesh)
+        return super().library_loop()
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
         self._building.close()
@@ -117,7 +124,10 @@ class SplitWorker(Worker):
         check_plain(name, value)
         place = f"worker.all_gather({name!r})"
         is_counted_twice = per_rank and value is not None and self._in_flight.rank_weight.is_filler
-        of_ranks, fillers = zip(*self._mesh.all_gather(place, (value, is_counted_twice)), strict=True)
+        if self._mesh.meetings.is_solo:
+            return {self.rank: [value] if per_rank else value}
+        found = self._mesh.meetings.surviving(lambda: self._mesh.all_gather(place, (value, is_counted_twice)))
+        of_ranks, fillers = zip(*found, strict=True)
         if any(fillers):
             what = f"{place} includes an fsdp rank whose batch is a copy of another's, because the last one is short"
             self._stepper.report(what, "pass None if worker.is_filler, and leave that value out")
@@ -157,6 +167,8 @@ class SplitWorker(Worker):
         self._context.exchange.save_weights(path, archived, upload)
 
     def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
+        if failed is None and not early:
+            self._mesh.meetings.end_script()
         return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])
 
 

@@ -103,6 +103,8 @@ class MachineGroup(GroupLifetime):
         self._early_files: list[bytes] = []
         self._deliver: Callable[[int, str, bytes], object] = lambda *message: self._early.append(message)
         self._left: set[int] = set()
+        self._is_dismissed = False
+        """Whether the leader has begun to finish the program alone."""
         self._is_idle = False
         self._tunnel: Tunnel | None = None
         self._heard: PacelineError | None = None
@@ -133,6 +135,8 @@ class MachineGroup(GroupLifetime):
         device = select_device(roster.local_rank)
         self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
         self.mesh.on_leaving = self._on_leaving
+        self.mesh.meetings.on_dismissed = self._on_dismissed
+        self.mesh.meetings.absent_s = self.links.paused_s
         self.links.loop.call(self._attach_mesh)
         release_freed_tensors()
         self.mesh.on_ample_memory = keep_freed_memory
@@ -176,13 +180,17 @@ class MachineGroup(GroupLifetime):
         self.links.stop_reconnecting()
         self.failure.report(left_offline(f"machine {self.mesh.machines[self.mesh.rank]}", is_sigterm))
 
+    def _on_dismissed(self, machines: list[int]) -> None:
+        self._is_dismissed = True
+        self._on_leaving(machines)
+
     def _on_leaving(self, machines: list[int]) -> None:
         """Continue without these machines, whose failure then does no harm."""
         if (own := self.mesh.machines[self.mesh.rank]) in machines:
             self._wait_idly(own)
         self._left.update(machines)
         if self.mesh.is_leader:
-            self.links.post(m.SERVER, m.IDLE, bytes(machines))
+            self.links.post(m.SERVER, m.DISMISSED if self._is_dismissed else m.IDLE, bytes(machines))
 
     def _wait_idly(self, own: int) -> None:
         """Stay until the run ends or restarts, and then end the process.
@@ -197,7 +205,9 @@ class MachineGroup(GroupLifetime):
     def _idle_until(self, is_needed: Callable[[], bool], name: str) -> None:
         """Return once this machine is needed. Exit when the run ends, or after a signal."""
         with self.idling():
-            if self._offered is not None:  # Stopping the command would also stop its other devices.
+            if self._is_dismissed:
+                logger.info("%s is no longer needed, because machine 0 finishes the program alone", name)
+            elif self._offered is not None:  # Stopping the command would also stop its other devices.
                 logger.info("device %d is idle, because the run is faster without it", self._offered.index)
             elif not self._is_launched:
                 logger.info("%s is idle, because the run is faster without it. %s", name, IDLE_HINT)
@@ -243,6 +253,8 @@ class MachineGroup(GroupLifetime):
             self._tunnel.deliver(payload)
         elif topic == m.FILES:
             self.on_files(payload)
+        elif self._is_dismissed and peer in self._left:
+            return
         elif topic == FAILED:
             failed = msgspec.msgpack.decode(payload, type=m.Failed)
             self._fail(failed.error, failed.what, failed.fix)

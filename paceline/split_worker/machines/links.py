@@ -65,6 +65,7 @@ class MachineLinks:
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
         self.is_offline = False
+        self._paused_at_s = math.inf
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
@@ -117,6 +118,10 @@ class MachineLinks:
     def siblings(self) -> dict[int, int]:
         """See `Roster.siblings`."""
         return {} if self.roster is None else self.roster.siblings
+
+    def paused_s(self) -> float:
+        """Return for how long server 0 has been waiting for a disconnected machine."""
+        return max(0.0, time.monotonic() - self._paused_at_s)
 
     def is_direct(self, peer: int) -> bool:
         return bool(self._direct.get(peer))
@@ -195,6 +200,7 @@ class MachineLinks:
             notice(message.text)
         elif isinstance(message, m.RunStatus):
             joined_status.show(Status(message.state, message.detail))
+            self._paused_at_s = min(self._paused_at_s, time.monotonic()) if message.state == "paused" else math.inf
         elif isinstance(message, m.StandBy):
             self.on_server(message)
         elif not isinstance(message, m.Heartbeat):

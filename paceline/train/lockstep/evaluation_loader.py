@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -93,7 +94,8 @@ class EvaluationLoader(LoaderWrapper):
         steps, self._shared_batches, self._passes = lockstep.steps, 0, self._passes + 1
         try:
             for batch, lockstep.evaluated in self._batches():
-                yield lockstep.loop.align(batch)
+                align = functools.partial(lockstep.loop.align, batch)
+                yield lockstep.loop.maybe_solo("a batch to evaluate", align, can_repeat=False)
                 if lockstep.steps != steps:
                     raise DataError(
                         "The optimizer stepped during a pass over a loader that was prepared for evaluation",

@@ -107,6 +107,17 @@ class Peers:
             for what, fix, is_fatal in differences:
                 notice(Difference(DataError(what, fix), (0, rank), is_fatal).warning(job.on_mismatch))
 
+    def writers_choice(self, checkpoint: Any) -> Any:
+        """Return the checkpoint to resume from. A program may have searched for it, and only the writer's disk counts.
+
+        A process keeps its own path to a checkpoint of the same name, because it may have a copy there.
+        """
+        own = os.fspath(checkpoint) if isinstance(checkpoint, os.PathLike) else checkpoint
+        if not isinstance(own, str | bool | None):  # an open file
+            return checkpoint
+        chosen = self.broadcast("the checkpoint to resume from", own)
+        return checkpoint if Path(str(own)).name == Path(str(chosen)).name else chosen
+
     @contextlib.contextmanager
     def writers_copy(self, path: str | os.PathLike[str], wanted: Callable[[str], bool] | None = None) -> Iterator[Path]:
         """Provide the writer's file or folder to all processes, including those that do not share its disk.

@@ -63,6 +63,7 @@ class Lockstep(Peers):
         evaluated: The `EvaluationBatch` that is being computed, if any.
         has_read_in_full: Whether all workers have just evaluated all of the same data.
         on_stopped: Is called on all workers at the end of an epoch in which the run was stopped.
+        on_training: Gets True when a training phase begins, and False when it has ended.
     """
 
     def __init__(self, worker: BaseWorker, timeout_s: float = TIMEOUT_S) -> None:
@@ -71,6 +72,7 @@ class Lockstep(Peers):
         self.batch = BatchInfo()
         self.evaluated: Any = None
         self.on_stopped: Callable[[], object] = lambda: None
+        self.on_training: Callable[[bool], object] = lambda _: None
         self.has_read_in_full = self._has_process_group = False
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._loss_parameters = nn.ParameterList()
@@ -100,6 +102,8 @@ class Lockstep(Peers):
         Parameters that only the optimizers hold, such as those of a loss, are trained as a further model. Each call
         starts a training phase.
         """
+        self.loop.begin_training()
+        self.on_training(True)
         inside = {parameter for model in models for parameter in model.parameters()}
         stepped = [p for each in optimizers for group in each.param_groups for p in group["params"]]
         self._loss_parameters = nn.ParameterList(p for p in stepped if isinstance(p, nn.Parameter) and p not in inside)
@@ -153,6 +157,12 @@ class Lockstep(Peers):
             notice(f"worker {rank} has left the run, and no other worker trains on its share of the data")
         if self.worker.stopped:
             self.on_stopped()
+
+    def end_training(self) -> None:
+        """Note that the library has made its last step. Another machine's failure then no longer fails the run."""
+        self.loop.end_training(is_certain=True)
+        if self.steps:
+            self.on_training(False)
 
     def provide_process_group(self) -> None:
         """Let `torch.distributed` reach all data ranks. A second call does nothing."""

@@ -98,6 +98,7 @@ class ShardedLoader(LoaderWrapper):
         return full + (rest > 0 and not self._sampling.drop_last)
 
     def __iter__(self) -> Iterator[Any]:
+        self._lockstep.loop.begin_epoch()
         return self.open_pass(self)
 
     def read(self, first: int = 0) -> Iterator[Any]:
