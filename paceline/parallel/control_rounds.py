@@ -71,9 +71,11 @@ class Announcement(Struct, array_like=True):
     name: str
     sources: list[int]
     values: dict[int, Raw] = {}
+    line: str = ""
+    """Where the program has started it. A rank may be far past that line when another notices a difference."""
 
     def carrying(self, values: dict[int, Raw]) -> Announcement:
-        return Announcement(self.rank, self.number, self.name, self.sources, values)
+        return Announcement(self.rank, self.number, self.name, self.sources, values, self.line)
 
 
 Outgoing = list[tuple[int | None, Announcement]]
@@ -84,12 +86,14 @@ class ControlRounds:
     """One rank's side. `rank` and `size` may change after an operation for which all ranks have waited.
 
     Attributes:
+        machines: The number under which the user knows each rank.
         values: By rank, those that have arrived for the latest operation.
         error: Is set once another rank has announced a different operation.
     """
 
     def __init__(self, rank: int, size: int) -> None:
         self.rank, self.size = rank, size
+        self.machines = list(range(size))
         self.values: dict[int, Raw] = {}
         self._number = 0
         self._started: dict[int, Announcement] = {}
@@ -99,12 +103,12 @@ class ControlRounds:
         """The neighbours that wait for the latest announcement, and the ranks whose values it must carry."""
         self.error: ScriptError | None = None
 
-    def start(self, name: str, value: Raw, sources: Sequence[int]) -> Outgoing:
+    def start(self, name: str, value: Raw, sources: Sequence[int], line: str = "") -> Outgoing:
         """Begin the next operation. `sources` has no rank, one rank, or all of them."""
         if len(self.values) == self.size:
             self._started.clear()
         self._number += 1
-        own = self._started[self._number] = Announcement(self.rank, self._number, name, list(sources))
+        own = self._started[self._number] = Announcement(self.rank, self._number, name, list(sources), line=line)
         self.values = {self.rank: value} if self.rank in sources else {}
         self._owed = {peer: ranks.intersection(sources) for peer, ranks in routes(self.rank, self.size).items()}
         if len(sources) == 1:  # The source's own message goes to those that would get its value from this rank.
@@ -122,11 +126,16 @@ class ControlRounds:
         elif (own := self._started.get(theirs.number)) is None:
             pass
         elif (own.name, own.sources) != (theirs.name, theirs.sources):
-            self.error = self.error or diverged_error({self.rank: own.name, theirs.rank: theirs.name})
+            self.error = self.error or self._diverged(own, theirs)
             return self._to_each_rank(self._started.pop(theirs.number))  # Every rank differs from one of the two.
         elif theirs.number == self._number:
             self.values.update(theirs.values)
         return self._take_ready()
+
+    def _diverged(self, *announcements: Announcement) -> ScriptError:
+        calls = {self.machines[each.rank]: each.name for each in announcements}
+        lines = {self.machines[each.rank]: each.line for each in announcements}
+        return diverged_error(calls, lines, "machine")
 
     def on_stall(self) -> Outgoing:
         """Let all ranks compare the latest operation, because a neighbour that waits for a tensor never would."""

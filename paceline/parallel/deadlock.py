@@ -13,6 +13,8 @@ class Traffic(Struct, array_like=True):
 
     sent: dict[int, int]
     received: dict[int, int]
+    place: str = ""
+    """Where its program waits."""
 
 
 class DeadlockDetector:
@@ -39,8 +41,12 @@ class DeadlockDetector:
         self.received = Counter[int]()
         self.stalled: dict[int, Traffic] = {}
 
-    def traffic(self) -> Traffic:
-        return Traffic(dict(self.sent), dict(self.received))
+    def traffic(self, place: str = "") -> Traffic:
+        return Traffic(dict(self.sent), dict(self.received), place)
+
+    def places(self, machines: Sequence[int]) -> str:
+        """Say where each of these stalled machines waits."""
+        return ", ".join(f"machine {each} {self.stalled[each].place}" for each in machines)
 
     def is_deadlocked(self, machines: Sequence[int]) -> bool:
         stalled = self.stalled

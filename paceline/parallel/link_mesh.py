@@ -30,6 +30,7 @@ from paceline.parallel.deadlock import DeadlockDetector, Traffic
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.meetings import POLL_S, MachineMeetings
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh
+from paceline.parallel.program_line import at_line, program_line
 
 Found = TypeVar("Found")
 Bytes = bytes | bytearray | memoryview
@@ -206,6 +207,7 @@ class LinkMesh(RankMesh):
         self.size, self.parallel = len(ranks), dataclasses.replace(self.parallel, pipeline=len(ranks))
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
         self._rounds.rank, self._rounds.size = self.rank, self.size
+        self._rounds.machines = self.machines
 
     def close(self) -> None:
         """Make further waits raise, because the links are gone."""
@@ -271,7 +273,7 @@ class LinkMesh(RankMesh):
                 meetings.resolve_deadlock()
                 return
             if waited_s >= patience_s:
-                what = f"the ranks of a worker have diverged: all wait, rank {self.rank} after {self.last_call!r}"
+                what = f"the machines have diverged: all wait, {self._deadlocks.places(self.machines)}"
                 self.fail_diverged(ScriptError(what, SAME_CALLS))
 
     def _is_deadlocked(self, seen: int) -> bool:
@@ -280,7 +282,7 @@ class LinkMesh(RankMesh):
         with self._changed:
             if self._news != seen:
                 return False
-            traffic = detector.traffic()
+            traffic = detector.traffic(at_line(f"after {self.last_call!r}", program_line()))
             is_new = traffic != detector.stalled.get(self._own_machine)
             detector.stalled[self._own_machine] = traffic
             is_deadlocked = detector.is_deadlocked(self.machines)
@@ -324,7 +326,7 @@ class LinkMesh(RankMesh):
             raise self.meetings.needs_others(name)
         if self._failed_places:
             self._meet_after_exceptions()
-        self._advance(lambda: rounds.start(name, own, sources))
+        self._advance(lambda: rounds.start(name, own, sources, program_line()))
         self.waits += any(source != self.rank for source in sources)
         self.wait(lambda: len(rounds.values) == len(sources))
         return [rounds.values[source] for source in sources]

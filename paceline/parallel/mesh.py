@@ -17,6 +17,7 @@ from torch import Tensor
 from paceline.config.parallel import Parallel
 from paceline.errors import PacelineError, ScriptError
 from paceline.parallel.failure import FirstFailure
+from paceline.parallel.program_line import at_line
 
 Result = TypeVar("Result")
 
@@ -24,8 +25,8 @@ CONTROL_TIMEOUT_S = 30 * 86_400.0
 """Followers wait for as long as their leader waits for other workers. The runtime detects failed ranks separately."""
 
 SAME_CALLS = (
-    "all ranks of a worker must take the same branches: do not branch on the time, the device or a rank's own batch, "
-    "and do not catch an exception that only one of them raises"
+    "all processes that share a model must take the same branches: do not branch on the time, the device, or a file or "
+    "batch that only one has, and do not catch an exception that only one of them raises"
 )
 
 
@@ -191,8 +192,9 @@ class RankMesh(ABC):
         return self.first_failure.wait(wait_s)
 
 
-def diverged_error(calls: dict[int, str]) -> ScriptError:
-    """Describe two ranks that are in different calls, given by rank."""
-    (first, one), (second, other) = sorted(calls.items())
-    what = f"the ranks of a worker have diverged: rank {first} is at {one!r}, and rank {second} at {other!r}"
+def diverged_error(calls: dict[int, str], lines: dict[int, str] | None = None, noun: str = "rank") -> ScriptError:
+    """Describe two ranks or machines that are in different calls. `lines` has the `program_line` of each."""
+    first, second = sorted(calls)
+    one, other = (at_line(repr(calls[each]), (lines or {}).get(each, "")) for each in (first, second))
+    what = f"the {noun}s have diverged: {noun} {first} is at {one}, and {noun} {second} at {other}"
     return ScriptError(what, SAME_CALLS)

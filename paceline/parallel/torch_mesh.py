@@ -21,6 +21,7 @@ from paceline.config.parallel import DIMENSIONS, Parallel
 from paceline.errors import ScriptError
 from paceline.parallel.failure import FirstFailure
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, RankMesh, diverged_error
+from paceline.parallel.program_line import program_line
 
 FRAME_BYTES = 1024
 """Every control operation starts with an all-gather of this size, so mismatched operations meet instead of hanging."""
@@ -115,7 +116,8 @@ class TorchMesh(RankMesh):
         ]
         for rank, (other, _) in enumerate(calls):
             if other != calls[0][0]:
-                raise diverged_error({0: calls[0][0], rank: other})
+                lines = self.all_gather("the program's lines", program_line())  # All ranks see the difference.
+                raise diverged_error({0: calls[0][0], rank: other}, dict(enumerate(lines)))
         return [calls[source][1] for source in sources]
 
     def _gather_bytes(self, data: bytes, size: int) -> list[bytearray]:

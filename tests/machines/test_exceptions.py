@@ -226,7 +226,7 @@ def test_machines_that_wait_for_each_other_raise_but_a_slow_one_is_awaited():
                 mesh.first_failure.wait(0.01)
             mesh.spread("late", b"")
         mesh.barrier("all have gone on")
-        with pytest.raises(ScriptError, match="all wait"):
+        with pytest.raises(ScriptError, match=r"all wait, machine 0 .* in test_exceptions.py:\d+, machine 1 .*py:"):
             mesh.take((mesh.rank + 1) % 3, "never")
 
     run_ranks({"pipeline": 3}, rank, 60, links=True)

@@ -152,10 +152,24 @@ def test_all_machines_raise_before_the_step_if_one_diverges(size, odd, usual, ot
         mesh.barrier("a step")
 
     def script(mesh):
-        with pytest.raises(ScriptError, match=f"diverged.*rank {odd} (is )?at 'saving'"):
+        with pytest.raises(ScriptError, match=f"diverged.*machine {odd} (is )?at 'saving'"):
             diverge(mesh)
 
     Network(size).run(script)
+
+
+def test_divergence_names_the_line_at_which_each_machine_took_its_branch():
+    def diverge(mesh):
+        if mesh.rank == 0:
+            mesh.check_in("saving")  # It does not wait here.
+        mesh.barrier("a step")
+
+    def script(mesh):
+        saving, step = (f"test_many_machines.py:{diverge.__code__.co_firstlineno + offset}" for offset in (2, 3))
+        with pytest.raises(ScriptError, match=f"0 is at 'saving' in {saving}, and machine 1 at 'a step' in {step};"):
+            diverge(mesh)
+
+    Network(2).run(script)
 
 
 def test_divergence_is_noticed_behind_a_neighbour_that_waits_for_a_tensor(monkeypatch):

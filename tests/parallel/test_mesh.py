@@ -18,7 +18,7 @@ def test_layout_and_control_operations():
         assert mesh.broadcast((mesh.rank, "a"), source=2, kind=tuple[int, str]) == (2, "a")
         with torch.inference_mode(), torch.device("meta"):
             assert mesh.sum([mesh.rank, 0.5]) == [6, 2.0]
-        with pytest.raises(ScriptError, match="rank 0 is at 'step', and rank 3 at 'save'"):
+        with pytest.raises(ScriptError, match=r"rank 0 is at 'step' in test_mesh.py:\d+, and rank 3 at 'save' in"):
             mesh.barrier("save" if mesh.rank == 3 else "step")
         return mesh.index("pipeline"), mesh.index("tensor")
 

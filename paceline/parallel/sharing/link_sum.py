@@ -13,6 +13,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.tensor_bytes import flat, own_hook
+from paceline.parallel.program_line import at_line, program_line
 from paceline.parallel.sharing.buckets import EARLY_BYTES, BucketCoder, BucketSchedule, unpack
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.link_meter import LinkMeter
@@ -31,12 +32,14 @@ class _Manifest(msgspec.Struct, array_like=True):
         buckets: The number of buckets for that peer, including those that follow this message.
         dense: The leaves for which the machine has a dense term.
         sparse: The leaves for which it has a sparse term.
+        line: Where its program needs the sum.
     """
 
     passes: int
     buckets: int
     dense: list[int]
     sparse: list[int]
+    line: str = ""
 
 
 class LinkSum(GradientSum):
@@ -169,6 +172,7 @@ class LinkSum(GradientSum):
             buckets=self._unannounced_buckets + len(buckets),
             dense=[index for index, term in self._terms.items() if not term.is_sparse],
             sparse=[index for index, term in self._terms.items() if term.is_sparse],
+            line=program_line(),
         )
         self._unannounced_buckets = 0
         for peer in self._mesh.peers:
@@ -212,9 +216,10 @@ class LinkSum(GradientSum):
             received += 1
             mesh.wait(has_news)
         if manifest.passes != passes:
+            theirs = f"machine {mesh.machines[peer]} reads gradients after {manifest.passes} backward passes"
+            own = f"machine {mesh.machines[mesh.rank]} after {passes}"
             error = ScriptError(
-                f"rank {peer} reads gradients after {manifest.passes} backward passes, "
-                f"and rank {mesh.rank} after {passes}",
+                f"{at_line(theirs, manifest.line)}, and {at_line(own, program_line())}",
                 "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
             )
             mesh.fail_diverged(error)

@@ -16,6 +16,7 @@ import msgspec
 
 from paceline.errors import ScriptError
 from paceline.parallel.mesh import SAME_CALLS
+from paceline.parallel.program_line import at_line, program_line
 from paceline.parallel.torch_mesh import TorchMesh
 
 INTERVAL_S = 0.5
@@ -43,6 +44,7 @@ class DivergenceWatchdog:
         for dim in ("fsdp", "tensor"):
             group: Any = mesh.group(dim)
             self._counters[f"{dim} {mesh.ranks(dim)[0]}"] = group._get_sequence_number_for_group
+        self._program_thread = threading.get_ident()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="paceline-divergence", daemon=True)
         self._thread.start()
@@ -64,13 +66,15 @@ class DivergenceWatchdog:
     def _compare(self, counts: dict[str, int]) -> None:
         """Publish before reading, so that the last rank to get stuck sees all others."""
         mesh = self._mesh
-        mesh.store.set(f"counts/{mesh.rank}", msgspec.json.encode([counts, mesh.last_call]).decode())
+        line = program_line(self._program_thread)
+        mesh.store.set(f"counts/{mesh.rank}", msgspec.json.encode([counts, mesh.last_call, line]).decode())
         for rank in range(mesh.size):
             if rank != mesh.rank and mesh.store.check([f"counts/{rank}"]):
-                theirs, call = msgspec.json.decode(mesh.store.get(f"counts/{rank}"))
+                theirs, call, their_line = msgspec.json.decode(mesh.store.get(f"counts/{rank}"))
                 if (names := crossed(counts, theirs)) is not None:
-                    places = sorted([_place(mesh.rank, names[0], mesh.last_call), _place(rank, names[1], call)])
-                    what = f"the ranks of a worker have diverged: {places[0]}, and {places[1]}"
+                    own = at_line(_place(mesh.rank, names[0], mesh.last_call), line)
+                    places = sorted([own, at_line(_place(rank, names[1], call), their_line)])
+                    what = f"the ranks have diverged: {places[0]}, and {places[1]}"
                     mesh.report_failure(ScriptError(what, FIX))
                     return
 
