@@ -25,7 +25,7 @@ class ProjectFile(Struct, frozen=True):
 
 
 class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
-    """The project in the folder called `name`. It has no `files` if the run offers nothing.
+    """The project in the folder called `name`. It has no `name` and no `files` if the run offers nothing.
 
     `command` is the job's. If that is empty, `script` has the train function and its arguments. `withheld` has lines of
     text that say what stays on the serving machine.

@@ -93,7 +93,7 @@ def _request_offer(invited: Invitation) -> m.ProjectOffer:
             offer = transport.ask(sock, m.RequestProject(), m.DECODER, (m.ProjectOffer,), REPLY_TIMEOUT_S)
         except FrameError as error:  # A decoder's error can quote the server's bytes.
             raise FrameError(rules.printable(error.what), error.fix) from None
-    if not offer.files:
+    if not (offer.name or offer.files):
         fix = "start it with --offer-project, or copy the project here and join without --fetch"
         raise JobError("the run does not offer its project", fix)
     rules.check_offer(offer)
@@ -137,6 +137,7 @@ class _Download:
 
     def run(self) -> Path:
         """Return the complete folder. After a dropped link, the download continues where it was."""
+        self._project.mkdir()
         while self._missing:
             try:
                 with _connect(self._invited) as sock:

@@ -41,10 +41,18 @@ def prepare(job: Job, resume: Path | None) -> Listing | None:
         what = f"the run offers the project in {earlier.root}, but was resumed in {root}"
         raise JobError(what, "resume it in the project's folder, or add --no-offer-project")
     listing = list_project(root, Path(job.runs).resolve(), paths or None)
-    if not listing.files:
+    if not listing.files and _needs_files(listing, job):
         what = "; ".join([f"{root} has no file to offer", *_withheld_lines(listing)])
         raise JobError(what, "start the run in the project's folder, and check .gitignore there and above")
     return listing
+
+
+def _needs_files(listing: Listing, job: Job) -> bool:
+    """Return False for an installed command that names nothing in this folder, as with data from the Hub."""
+    names = {word.rpartition("=")[2].partition(":")[0] for word in job.command}
+    modules = {name.replace(".", "/") + suffix for name in names if name for suffix in (".py", "/__main__.py")}
+    paths = (Path(listing.root, name) for name in names | modules if name and not os.path.isabs(name))
+    return not job.command or any(os.path.isfile(path) for path in paths)
 
 
 def publish(listing: Listing | None, job: Job, folder: Path, say: Callable[[str], object]) -> None:

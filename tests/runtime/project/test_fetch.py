@@ -65,6 +65,20 @@ def contents(folder):
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
+def test_a_command_that_needs_no_file_is_fetched_from_an_empty_folder(serve, far):
+    os.remove("train.py")
+    command = ("trl", "sft", "--dataset_name", "some/data", "--output_dir", ".")
+    folder, script = fetch_project(serve(script="", command=list(command)), far, asks=False)
+    assert (folder.is_dir(), contents(folder), script) == (True, {}, command)
+
+
+@pytest.mark.parametrize("command", ["python train.py", "python -m train", "trl sft --config=train.py"])
+def test_a_command_whose_files_are_all_ignored_is_refused(serve, command):
+    write("../.gitignore", text="*")
+    with pytest.raises(JobError, match="no file to offer"):
+        serve(script="", command=command.split())
+
+
 def test_the_project_arrives_and_what_stays_home_is_named(serve, project, far, keyboard, capsys):
     write("data/a", "**[x]", "n" * 255, "run.sh")
     write("empty", text="")
