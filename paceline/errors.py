@@ -17,6 +17,8 @@
 
 from __future__ import annotations
 
+from paceline.advice import reworded
+
 
 class PacelineError(Exception):
     """The base of all paceline errors.
@@ -29,6 +31,7 @@ class PacelineError(Exception):
     exit_code = 2
 
     def __init__(self, what: str, fix: str = "") -> None:
+        fix = reworded(fix)
         super().__init__(what, fix)
         self.what = what
         self.fix = fix
@@ -182,7 +185,7 @@ def exit_message(error: PacelineError) -> str:
     """
     if isinstance(error, Suspended | StopRequested | SiteStopped):
         return f"paceline: {error}"
-    return f"error: {error.what}" + (f"\n  fix: {error.fix}" if error.fix else "")
+    return reworded(f"error: {error.what}" + (f"\n  fix: {error.fix}" if error.fix else ""))
 
 
 def by_name(name: str) -> type[PacelineError]:

@@ -7,6 +7,8 @@ import re
 import sys
 import time
 
+from paceline.advice import reworded
+
 PREFIX = "paceline: "
 """Starts every diagnostic. The launcher shows such a line once, however many processes print it."""
 
@@ -18,7 +20,7 @@ class _StderrHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            sys.stderr.write(f"{PREFIX}{self.format(record)}\n")
+            sys.stderr.write(f"{PREFIX}{reworded(self.format(record))}\n")
             sys.stderr.flush()
         except Exception:
             self.handleError(record)

@@ -16,6 +16,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from paceline import advice
 from paceline.runtime.process import fork_client
 from tests import tiers
 
@@ -54,6 +55,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Tests of devices have processes of their own: `pytest tests/devices`."""
     named = any(Path(word.partition("::")[0]).parts[:2] == ("tests", "devices") for word in config.args)
     return True if collection_path == Path(__file__).parent / "devices" and not named else None
+
+
+@pytest.fixture(autouse=True)
+def _advice_for_train_functions() -> None:
+    """An earlier test may have supervised an unmodified program in this process."""
+    advice.has_worker = True
 
 
 @pytest.fixture(params=[False, True], ids=["gloo", "links"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 
+from paceline import advice
 from paceline.config import combinations
 from paceline.errors import ScriptError
 from paceline.runtime.api.join import join
@@ -44,6 +45,9 @@ def lockstep_for(front_end: str, worker: BaseWorker | None) -> Lockstep:
 
 def adopted_worker(front_end: str) -> BaseWorker:
     """Return the worker for a library that a program of `paceline run` uses without knowing of paceline."""
+    if (channel := Channel.of_this_process()) is not None:
+        advice.has_worker = False
+        channel.report_unmodified()
     lockstep = lockstep_for(front_end, None)
     lockstep.on_stopped = end_stopped_program
     if (channel := Channel.of_this_process()) is not None:

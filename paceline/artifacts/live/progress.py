@@ -15,6 +15,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from paceline.advice import reworded
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import LOST, UNRECORDED
 from paceline.artifacts.events.event_log import paths
@@ -110,7 +111,7 @@ class Progress:
         self._print(PREFIX + text, "yellow")
 
     def _print(self, text: str, style: str = "") -> None:
-        self._console.print(Text(CONTROL.sub("", text), style), soft_wrap=True)
+        self._console.print(Text(CONTROL.sub("", reworded(text)), style), soft_wrap=True)
 
     def update(self, unfinished: Mapping[str, Sequence[str]] | None = None) -> None:
         """Refresh at most four times a second. `unfinished` holds each process's progress bars and partial lines."""

@@ -134,6 +134,14 @@ class Channel:
             has_only_copy is not None and not self.assignment.is_writer and (self.has_reported_end or not has_only_copy)
         )
 
+    def report_unmodified(self) -> None:
+        """Say that a library has joined on behalf of the program, which therefore has no `worker`."""
+        self._write_once("unmodified", True)
+
+    @property
+    def is_unmodified(self) -> bool:
+        return bool(self._read("unmodified"))
+
     def report_output(self, folder: str | os.PathLike[str]) -> None:
         """Name the folder that the program's library saves to. The last one counts."""
         with contextlib.suppress(OSError):

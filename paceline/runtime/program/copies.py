@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from paceline import advice
 from paceline import job as jobs
 from paceline.comm.emulation import namespaces
 from paceline.config.cpu_count import cores
@@ -149,6 +150,7 @@ class Copies:
         """Show new output, and handle exits. Copies are started or replaced only if they `may_start`."""
         for index, copy in list(self._running.items()):
             code = copy.poll()
+            advice.has_worker = advice.has_worker and not copy.channel.is_unmodified
             if output := copy.new_output():
                 self._show(index, output)
             if code is not None:

@@ -16,6 +16,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from paceline import job as jobs
+from paceline.advice import reworded
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import JobError, ModelError, PacelineError, SaveError, ScriptError
 from paceline.job import Job
@@ -204,7 +205,7 @@ class _Check:
             outcome = self._start_machines(f"{job.machines} machines, with {way}", job, self._plan("shared", steps))
             if outcome.steps:
                 report.machines = [each.description for each in outcome.steps[0].machines]
-            if outcome.error is not None and outcome.error.fix == NOT_JOINED_FIX:
+            if outcome.error is not None and outcome.error.fix.endswith(NOT_JOINED_FIX):
                 raise outcome.error
             if isinstance(outcome.error, ModelError) and not _count_shared(outcome.steps):
                 reasons.append(f"{way} is refused, because {outcome.error.what}")
@@ -253,7 +254,7 @@ class _Check:
         if different := [each for each in findings if each.status == "differs"]:
             cause = f"the checkpoint of step {done} lacks some of the program's state, such as a counter or an iterator"
             cause += ". Derive it from the step, or save it with worker.keep"
-            return replace(min(different, key=lambda each: each.step or 0), cause=cause)
+            return replace(min(different, key=lambda each: each.step or 0), cause=reworded(cause))
         if findings[0].status != "agrees":
             return findings[0]
         count = len(outcome.steps)
