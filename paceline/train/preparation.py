@@ -327,7 +327,8 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
     job, state = context.job, context.state
 
     def is_protected(path: str, is_text: bool) -> bool:
-        in_loop = context.loader is not None and context.loader.epoch >= 0  # Text before it is a log or the settings.
+        loader = context.loops.loader
+        in_loop = loader is not None and loader.epoch >= 0  # Text before it is a log or the settings.
         is_of_run = Path(path).with_name("events").joinpath("server-0.jsonl").exists()
         return state.is_replaying and (in_loop or not is_text) and not is_of_run
 
@@ -335,5 +336,5 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
         state.data = fingerprint
     if state.is_replaying and job.patch_torch:
         guard = FileGuard(is_protected, "while completed epochs replay")
-        state.on_replay_end = lambda: guard.close(continues=True)
+        state.on_replay_end = guard.end_replay
         context.cleanup.callback(guard.close)

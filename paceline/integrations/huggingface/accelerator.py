@@ -25,6 +25,7 @@ from paceline.integrations.huggingface.accelerator_loaders import (
 )
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import AcceleratorProgress
+from paceline.integrations.huggingface.muted_trackers import muted
 from paceline.integrations.workers import lockstep_for
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
@@ -159,6 +160,7 @@ class Accelerator(WorkerAccelerator):
             return for_evaluation
         self._training_loader = sharded = TrainingLoader(loader, self._lockstep, self.split_batches, self._checkpoints)
         sharded.for_evaluation = for_evaluation
+        sharded.on_replayed_epoch = self._mute_trackers
         self._watch_schedulers()
         if self._epochs:
             with contextlib.suppress(TypeError):  # The loader has no length.
@@ -262,6 +264,19 @@ class Accelerator(WorkerAccelerator):
         if not self.worker.process_rank:
             super().init_trackers(*args, **kwargs)
 
+    def _mute_trackers(self) -> None:
+        self._checkpoints.until_restored.enter_context(muted(self.trackers))
+
+    @property
+    def _is_replaying(self) -> bool:
+        """Whether the model has a checkpoint's weights, while the script has yet to reach that checkpoint's batch."""
+        return self._checkpoints.saved is not None and self._lockstep.is_prepared
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        """Log to the trackers, unless a resumed script repeats code from before its checkpoint."""
+        if not self._is_replaying:
+            super().log(*args, **kwargs)
+
     def save(self, *args: Any, **kwargs: Any) -> None:
         """Save an object from one process."""
         with self._as_writer():
@@ -276,6 +291,10 @@ class Accelerator(WorkerAccelerator):
 
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save as accelerate does, and also the training loader's position."""
+        if self._is_replaying and self.project_configuration.automatic_checkpoint_naming:
+            # The first run has written this folder, and accelerate would raise if it still exists.
+            self.project_configuration.iteration += 1
+            return Path(self.project_dir, "checkpoints", f"checkpoint_{self.save_iteration - 1}")
         save = functools.partial(self._save_state, *args, **kwargs)
         return self._lockstep.loop.maybe_solo("save_state()", save, can_repeat=False)
 

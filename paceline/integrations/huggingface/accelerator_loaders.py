@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ from paceline.train.lockstep import (
 
 REPLAYED_EPOCH = (
     "resuming: the completed epochs get no batches, but the rest of their code runs with the checkpoint's weights. "
-    "Ignore the metrics that the program prints or logs for them"
+    "Ignore the metrics that the program prints for them; accelerate's trackers do not get them"
 )
 BYPASSED = (
     "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "
@@ -41,6 +41,7 @@ class TrainingLoader(ShardedLoader):
     """A shard of the training data. An iteration that starts with gradients disabled is an evaluation."""
 
     for_evaluation: EvaluationLoader
+    on_replayed_epoch: Callable[[], None]
 
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
         super().__init__(loader, lockstep, split_batches)
@@ -93,6 +94,7 @@ class TrainingLoader(ShardedLoader):
             if not self._retries.is_retry():
                 if lockstep.worker.job.command:  # Such a program has no `worker.epochs` to skip the whole epoch.
                     notice(REPLAYED_EPOCH)
+                self.on_replayed_epoch()
                 return
             while self._checkpoints.skip_completed_epoch():
                 pass

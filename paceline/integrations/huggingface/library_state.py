@@ -31,6 +31,12 @@ class TrainerProgress:
         trainer = self._trainer
         return {"model": trainer.model, "collator": trainer.data_collator, **self._callbacks(object)}
 
+    def load_hooks(self) -> list[Any]:
+        return []
+
+    def unsaved_callbacks(self) -> list[Any]:
+        return [each for each in self._trainer.callback_handler.callbacks if not isinstance(each, ExportableState)]
+
     def _callbacks(self, kind: type) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for callback in self._trainer.callback_handler.callbacks:
@@ -67,7 +73,7 @@ class TrainerProgress:
 
 
 class AcceleratorProgress:
-    """The position in gradient accumulation. Objects from `register_for_checkpointing` go to `worker.keep`."""
+    """The position in gradient accumulation, and the number of the next folder that `save_state` names itself."""
 
     def __init__(self, accelerator: Any) -> None:
         self._accelerator = accelerator
@@ -78,8 +84,16 @@ class AcceleratorProgress:
     def script_objects(self) -> dict[str, Any]:
         return {}
 
+    def load_hooks(self) -> list[Any]:
+        return list(self._accelerator._load_model_state_pre_hook.values())
+
+    def unsaved_callbacks(self) -> list[Any]:
+        return []
+
     def state_dict(self) -> dict[str, Any]:
-        return {"step": self._accelerator.step}
+        return {"step": self._accelerator.step, "saves": self._accelerator.project_configuration.iteration}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._accelerator.step = state["step"]
+        project = self._accelerator.project_configuration
+        project.iteration = state.get("saves", project.iteration)

@@ -42,6 +42,12 @@ class LightningProgress:
         callbacks = [each for each in self._trainer.callbacks if not isinstance(each, Reporter)]
         return {"module": self._trainer.lightning_module} | {each.state_key: each for each in callbacks}
 
+    def load_hooks(self) -> list[Any]:
+        return []
+
+    def unsaved_callbacks(self) -> list[Any]:
+        return []
+
     def _metrics(self) -> dict[str, Any]:
         return {name: each for name, each in self._trainer.lightning_module.named_modules() if isinstance(each, Metric)}
 

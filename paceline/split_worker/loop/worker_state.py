@@ -63,6 +63,7 @@ class SplitWorkerState(WorkerState):
     def _state_dict(self, position: Any) -> dict[str, Any]:
         """Add the followers' states to the leader's."""
         mesh, state, data, problem = self._mesh, super()._state_dict(position), b"", []
+        state = self._without_leaders_tensors(state)
         try:
             data = b"" if mesh.is_leader else EncodedState(state, "state").to_bytes()
         except SaveError as error:  # All ranks raise it, so that they stay in step if checkpoints are optional.
@@ -77,6 +78,14 @@ class SplitWorkerState(WorkerState):
         for rank, buffer in enumerate(followers, 1):
             mesh.receive(buffer, rank)
         return rank_states.combine(state, followers, self.layout._replace(pipeline=mesh.parallel.pipeline))
+
+    def _without_leaders_tensors(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Keep what all ranks have, such as an EMA of the whole model, from crossing the link while training waits."""
+        mesh = self._mesh
+        own = dict(rank_states.digests(state)) if mesh.size > 1 else {}
+        of_leader = mesh.broadcast(own, name="a snapshot of the worker state")
+        shared = {path for path, digest in own.items() if of_leader.get(path) == digest}
+        return state if mesh.is_leader or not shared else rank_states.without(state, shared)
 
     def _on_leader(self, function: Callable[[], None]) -> None:
         self._lead(function, None, "a progress report")

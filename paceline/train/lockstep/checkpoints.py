@@ -5,6 +5,7 @@ As in a plain loop, both happen while the library waits for a batch, so its sche
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator
 from typing import Any, Protocol
@@ -16,6 +17,7 @@ from paceline.train.library_loop import RunLoop
 from paceline.train.lockstep.steps import Lockstep
 from paceline.train.lockstep.training_loader import ShardedLoader
 from paceline.train.resume import script_loops
+from paceline.train.resume.epoch_history import MAX_EPOCHS, EpochHistory, Record
 from paceline.train.resume.step_loops import NO_LOADER
 from paceline.train.resume.worker_state import Stateful
 
@@ -43,6 +45,12 @@ class LibraryState(Stateful, Protocol):
     def script_objects(self) -> dict[str, Any]:
         """Return the objects that may be of the script's classes, such as callbacks, for variable capture."""
 
+    def load_hooks(self) -> list[Any]:
+        """Return the script's hooks whose variables a checkpoint must hold, because paceline does not call them."""
+
+    def unsaved_callbacks(self) -> list[Any]:
+        """Return the callbacks whose state is not part of `state_dict`."""
+
 
 class LoopCheckpoints:
     """Takes a worker's snapshots, and restores one. Set `batches` as the `open_pass` of the training loader.
@@ -63,6 +71,9 @@ class LoopCheckpoints:
         self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
         self._postponed = 0
         self._is_checked = False
+        self._history = EpochHistory((self.saved or {}).get("history", {}))
+        self.until_restored = contextlib.ExitStack()
+        """Is closed when a resumed script has reached the saved position."""
 
     def _saved_position(self) -> dict[str, Any]:
         saved: dict[str, Any] = self._state.position.get("library", {})
@@ -89,11 +100,23 @@ class LoopCheckpoints:
             return False
         if self.epoch + 1 >= self.saved["epoch"] or self.epoch + 1 in self.saved["peeks"]:
             return False
-        self._state.begin_pass()
+        self.watch_variables()
         self._state.skip_epoch()
         self._restore_order(self.loader, self.saved)
         self.loader.skip_epoch()
+        self._replay_scores()
         return True
+
+    def _replay_scores(self) -> None:
+        """Set the script's counters and best scores to those of the epoch that has just been skipped."""
+        # A train function may tell a replayed epoch by its empty totals. A command would divide by them.
+        record = self._history.for_replay(self.epoch, with_totals=bool(self._lockstep.worker.job.command))
+        if record is not None:
+            self._state.variables.load_scores(record)
+
+    def _record_scores(self, records: dict[int, Record], epoch: int) -> None:
+        if self.loader is not None and self._lockstep.is_prepared and epoch < MAX_EPOCHS:
+            records[epoch] = self._state.variables.scores()
 
     def keep(self, name: str, thing: Any) -> None:
         """Add an object of the library to the checkpoints, if the run saves or restores any."""
@@ -104,7 +127,10 @@ class LoopCheckpoints:
     def watch_variables(self) -> None:
         """Record the initial values of the script's variables, if the run saves or restores them."""
         if self._lockstep.is_prepared and (self._saves or self.saved is not None):
-            self._state.variables.roots = {"library": self._library.script_objects()}
+            variables = self._state.variables
+            variables.roots = {"library": self._library.script_objects()}
+            variables.libraries.hooks = self._library.load_hooks()
+            variables.libraries.callbacks = self._library.unsaved_callbacks()
             self._state.begin_pass()
 
     def batches(self, loader: ShardedLoader) -> Iterator[Any]:
@@ -122,6 +148,7 @@ class LoopCheckpoints:
         position: dict[str, Any]
         if saved is None:
             position = {"epoch": loader.epoch + 1, "drawn": loader.skipped, "began": rng_state.states(), "last": {}}
+            self._record_scores(self._history.starts, position["epoch"])
             batches = loader.read()
         else:
             position = {key: saved[key] for key in ("epoch", "drawn", "began", "last")}
@@ -137,6 +164,7 @@ class LoopCheckpoints:
                 self._snapshot(loader, position)  # raises now if a later checkpoint would fail
             position |= {"last": rng_state.states(), "drawn": position["drawn"] + 1}
             if (batch := next(batches, NOTHING)) is NOTHING:
+                self._record_scores(self._history.ends, position["epoch"])
                 return
             if state is not None:
                 self._state.submit(state)
@@ -185,6 +213,7 @@ class LoopCheckpoints:
             "bookmark": loader.bookmark(position["drawn"]),
             "sampler": loader.sampler_state.state_dict(),
             "lockstep": self._lockstep.state_dict(),
+            "history": self._history.state_dict(),
             "state": self._library.state_dict(),
         }
         loop = self._loops.position() | {"epoch": position["epoch"], "library": library}
@@ -244,3 +273,4 @@ class LoopCheckpoints:
         self._library.load_state_dict(saved["state"])
         self._state.restore()
         self.saved = None
+        self.until_restored.close()

@@ -10,6 +10,7 @@ import functools
 import itertools
 import os
 import pkgutil
+import re
 import shutil
 import tempfile
 import threading
@@ -20,8 +21,10 @@ from typing import Any
 
 from paceline.log import notice
 
-MODEL_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin", ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")
+WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
+MODEL_SUFFIXES = (*WEIGHTS_SUFFIXES, ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")
 MAX_SCANNED = 5000
+NUMBER = re.compile(r"-*\d+(?:\.\d+)?")
 
 Function = Callable[..., Any]
 
@@ -46,6 +49,8 @@ class FileGuard:
         self._opened_ns = os.stat(self._scratch.name).st_mtime_ns  # File times lag behind time.time_ns().
         self.kept_folders: set[str] = set()
         """Folders that the script believes it has deleted."""
+        self.new_paths: set[str] = set()
+        """The files and folders that did not exist when the script first wrote them."""
         self._paths: list[str] = []
         self._modified = {path: _modified_ns(path) for path in _model_files()}
         with _lock:
@@ -67,7 +72,13 @@ class FileGuard:
                     notice(f"{os.path.basename(path)} and other existing files are not overwritten {self._when}")
                 return True
         self.created.add(path)
+        self.note_if_new(path)
         return False
+
+    def note_if_new(self, path: str) -> None:
+        """Call this before `path` is written. Text counts only inside the loop, and so does a new path."""
+        if not os.path.lexists(path) and self._applies(path, True):
+            self.new_paths.add(path)
 
     def keeps(self, path: Any) -> bool:
         """Return whether `path` must stay in place, because it is or contains a file from before the guard."""
@@ -85,6 +96,19 @@ class FileGuard:
         self._paths.append(_real(f"{self._scratch.name}/{len(self._paths)}{Path(_real(file)).suffix}"))
         self.created.add(self._paths[-1])
         return self._paths[-1]
+
+    def end_replay(self) -> None:
+        """Close the guard, and drop the models that replayed epochs have added to a series such as best-3.pt.
+
+        They hold the checkpoint's weights under an earlier epoch's name, and the first run has not kept such a file.
+        """
+        self.close(continues=True)
+        new, self.new_paths = self.new_paths, set()
+        for path in map(Path, sorted(new)):
+            with contextlib.suppress(OSError):
+                if _is_new_model(path, new, self._opened_ns) and _extends_series(path, new):
+                    (shutil.rmtree if path.is_dir() else os.unlink)(path)
+                    notice(f"models that are saved under a new number or score {self._when} are not kept")
 
     def close(self, continues: bool = False) -> None:
         """Stop protecting. If the script `continues`, files that it still has open, such as logs, become real."""
@@ -108,6 +132,19 @@ class FileGuard:
                     real.write(Path(stream.name).read_bytes())
                     os.dup2(real.fileno(), stream.fileno(), inheritable=False)
         self._scratch.cleanup()
+
+
+def _is_new_model(path: Path, new: set[str], since_ns: int) -> bool:
+    """Return whether a file or folder holds weights, and nothing that is older or was only moved there."""
+    files = [each for each in (path, *path.rglob("*")) if each.is_file()]
+    has_weights = any(str(each) in new and each.suffix in WEIGHTS_SUFFIXES for each in files)
+    return has_weights and all(each.stat().st_mtime_ns >= since_ns for each in files)
+
+
+def _extends_series(path: Path, new: set[str]) -> bool:
+    """Return whether an earlier file or folder beside `path` has the same name, except for its numbers."""
+    earlier = (each for each in path.parent.iterdir() if str(each) not in new)
+    return any(NUMBER.split(each.name) == NUMBER.split(path.name) for each in earlier)
 
 
 def _real(file: Any) -> str:
@@ -167,6 +204,7 @@ def _remove_tree(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **
 
 def _make_folder(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
     if _real(path) not in guard.kept_folders or not os.path.isdir(path):
+        guard.note_if_new(_real(path))
         plain(path, *args, **kwargs)
 
 

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from paceline.train.resume import object_registry
+from paceline.train.resume.library_objects import LibraryObjects
 from paceline.train.resume.script_frames import ScriptCode, Values
 
 MAX_DEPTH = 8
@@ -31,7 +32,10 @@ class Items(dict[str, Any]):
 class NestedScopes:
     """Names each object by its path, such as "script.train: trainer.budget". `is_plain` values are not searched."""
 
-    def __init__(self, code: ScriptCode, is_plain: Callable[[Any], bool]) -> None:
+    def __init__(
+        self, code: ScriptCode, is_plain: Callable[[Any], bool], libraries: LibraryObjects | None = None
+    ) -> None:
+        self._libraries = libraries
         self._code, self._is_plain = code, is_plain
         self._paths: dict[int, str] = {}
         """Each object's first path. An alias that the loop adds later does not exist yet on resume."""
@@ -71,13 +75,22 @@ class NestedScopes:
         is_record = kind in (SimpleNamespace, argparse.Namespace)
         return is_record or (kind.__module__ in self._code and bool(kind.__dictoffset__) and not issubclass(kind, type))
 
+    def is_searched(self, thing: Any, is_required: bool = False) -> bool:
+        """Return whether an object's attributes are saved: those of the script's own, and of registered ones."""
+        if self.is_own(thing):
+            return True
+        libraries = self._libraries
+        return (
+            libraries is not None and (is_required or libraries.is_registered(thing)) and libraries.is_searchable(thing)
+        )
+
     def _open(self, thing: Any, depth: int, is_required: bool) -> Values | None:
         kind = type(thing)
         if issubclass(kind, Sampler):
             return None  # a resumed run repeats the shuffles
         if depth > 1 and issubclass(kind, (Dataset, DataLoader, Optimizer, *object_registry.KINDS)):
             return None
-        if self.is_own(thing):
+        if self.is_searched(thing, is_required):
             return vars(thing)
         if issubclass(kind, nn.Module):
             return Items()

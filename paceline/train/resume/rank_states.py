@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+from collections import OrderedDict
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -12,9 +14,14 @@ from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
-from paceline.model.tensor_bytes import as_bytes
+from paceline.model.tensor_bytes import as_bytes, flat
 
 State = dict[str, Any]
+
+SAME_AS_LEADER = "=same as the leader's"
+"""Stands in a follower's state for a tensor that the leader has at the same place, such as a part of an EMA."""
+
+MIN_SHARED_BYTES = 16_384
 
 
 class RankLayout(NamedTuple):
@@ -24,6 +31,44 @@ class RankLayout(NamedTuple):
     pipeline: int = 1
     fsdp: int = 1
     tensor: int = 1
+
+
+def digests(state: Any, path: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the path and a hash of each tensor that is large enough to be worth storing only once."""
+    if type(state) is Tensor and state_dicts.is_storable(state) and state.nbytes >= MIN_SHARED_BYTES:
+        digest = hashlib.sha256(f"{state.dtype} {state.shape} {state.is_cpu}".encode())
+        digest.update(as_bytes(flat(state)))
+        yield path, digest.hexdigest()
+    for key, part in _parts(state):
+        yield from digests(part, f"{path}/{key!r}")
+
+
+def without(state: Any, paths: Collection[str], path: str = "") -> Any:
+    """Return a copy of a follower's state, with SAME_AS_LEADER at these paths."""
+    if path in paths:
+        return SAME_AS_LEADER
+    parts = [(key, without(part, paths, f"{path}/{key!r}")) for key, part in _parts(state)]
+    if not parts:
+        return state
+    return [part for _, part in parts] if type(state) is list else type(state)(parts)
+
+
+def _fill_in(follower: Any, leader: Any) -> None:
+    """Undo `without` in place."""
+    of_leader = dict(_parts(leader))
+    for key, part in _parts(follower):
+        if type(part) is str and part == SAME_AS_LEADER:
+            follower[key] = of_leader[key]
+        else:
+            _fill_in(part, of_leader.get(key))
+
+
+def _parts(state: Any) -> list[tuple[Any, Any]]:
+    """Return the items of a dict or a list. Long lists of numbers are common, and are not searched."""
+    if type(state) in (dict, OrderedDict):
+        return list(state.items())
+    is_searched = type(state) is list and state and type(state[0]) not in (int, float)
+    return list(enumerate(state)) if is_searched else []
 
 
 def combine(leader: State, followers: Sequence[Tensor], layout: RankLayout) -> State:
@@ -45,6 +90,7 @@ def select(state: State, layout: RankLayout, device: torch.device | None) -> tup
         if not rank:
             return state
         own: State = state_dicts.from_bytes(bytes(as_bytes(state["followers"][rank - 1])), device)
+        _fill_in(own, state)
         parts = {name: part for name, part in own["parts"].items() if part is not None}  # the leader has the exchange's
         return own | {"parts": state["parts"] | parts}
 

@@ -7,7 +7,6 @@ import operator
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
-from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -21,10 +20,11 @@ from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
 from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry, sampler_state, script_loops
+from paceline.train.resume.epoch_history import Record, copy_score, is_score
+from paceline.train.resume.library_objects import LOGGERS, SIMPLE, LibraryObjects
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
 from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
 
-SIMPLE = {NoneType, bool, int, float, complex, str}
 LISTS = {list, tuple, set, deque}
 DICTS = {dict, OrderedDict, Counter}
 
@@ -36,7 +36,6 @@ HASHED_ELEMENTS = 10_000
 
 NUMBERS = {bool, int, float}
 ITERATORS = {type(iter([])), type(iter(())), type(iter(range(0)))}
-LOGGERS = {"wandb", "tensorboardX", "mlflow", "comet_ml", "rich"}
 
 KEEP = "If training depends on it, register its state with worker.keep() before the loop"
 
@@ -56,7 +55,8 @@ class ScriptVariables:
         self.roots: dict[str, Values] = {}
         """Further scopes, for the script's objects that only a training library holds."""
         self._code = ScriptCode()
-        self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE)
+        self.libraries = LibraryObjects(self._code, model, self._is_prepared)
+        self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE, self.libraries)
         self._trained = {id(parameter) for parameter in model.parameters()}
         self._of_loader = {id(generator) for generator in _generators(loader)}
         self._sampled = sampler_state.arrays(loader)
@@ -67,9 +67,16 @@ class ScriptVariables:
         """The nested scopes that `numbers` reads."""
         self._restored_counters: dict[tuple[str, str], tuple[int, bool]] = {}
         """Each restored integer, and whether the loop over the batches has created it."""
+        self._homes: dict[int, tuple[str, str]] = {}
+        """For each library's object with a `state_dict`, the one scope and name under which it is saved."""
+        self._always_saved: set[tuple[str, str]] = set()
+        """The variables that a replayed epoch would set, so that a checkpoint must be able to set them back."""
+        self._first_scores: Record = {}
+        """The simple values at the start of the loop. Unlike `_initial`, a resume removes none."""
 
     def _scopes(self, wanted: Iterable[str] = ()) -> dict[str, Values]:
-        return self._nested.find(self._code.scopes() | self.roots, set(wanted))
+        running = self._code.scopes() | self.roots
+        return self._nested.find(running | self.libraries.find(running, self.kept), set(wanted))
 
     def forget_initial(self) -> None:
         """Discard the values recorded at a peek, because the code up to the real loop is still setup."""
@@ -81,17 +88,25 @@ class ScriptVariables:
         for scope, values in self._scopes().items():
             if scope not in self._initial:
                 _register_objects(values)
+                self._first_scores[scope] = {name: value for name, value in variables(values) if type(value) in SIMPLE}
+                for name, thing in variables(values):
+                    if self.libraries.stateful(thing) is not None:
+                        self._homes.setdefault(id(thing), (scope, name))
                 self._initial[scope] = {name: _fingerprint(state) for _, name, state in self._states(values)}
             if ": " in scope and "/" not in scope and not isinstance(values, Items):
                 self._objects[scope] = values
 
     def state_dict(self) -> State:
-        """Return values ("plain"), modules and optimizers ("held") and generators ("drawn"), by scope and name."""
+        """Return values ("plain"), objects with a state ("held") and generators ("drawn"), by scope and name."""
         found: State = {"plain": {}, "held": {}, "drawn": {}}
-        for scope, values in self._scopes().items():
+        scopes = self._scopes()
+        for scope, values in scopes.items():
             first = self._initial.get(scope, {})
             for kind, name, state in self._states(values):
-                if kind != "drawn" and name in first and first[name] == _fingerprint(state):
+                is_due = kind == "drawn" or (kind == "plain" and (scope, name) in self._always_saved)
+                if not is_due and name in first and first[name] == _fingerprint(state):
+                    continue
+                if kind == "held" and self._is_alias(scopes, scope, name):
                     continue
                 if kind != "unsaved":
                     found[kind].setdefault(scope, {})[name] = state
@@ -99,6 +114,11 @@ class ScriptVariables:
                     what = f"{label(scope, name)} ({type(values[name]).__name__})"
                     notice(f"{what} changes during training, but is not saved automatically. {KEEP}")
         return found
+
+    def _is_alias(self, scopes: Mapping[str, Values], scope: str, name: str) -> bool:
+        thing = scopes[scope][name]
+        home, first_name = self._homes.get(id(thing), (scope, name))
+        return (home, first_name) != (scope, name) and scopes.get(home, {}).get(first_name) is thing
 
     def _is_kept(self, values: Values, name: str) -> bool:
         return any(each is values[name] or getattr(each, "__dict__", each) is values for each in self.kept)
@@ -126,6 +146,9 @@ class ScriptVariables:
         # A tensor that the loop creates is put back, unless the loop also has to create an optimizer or module for it.
         are_only_tensors = all(isinstance(s, Tensor) or values.get(n) is not None for n, s in saved["held"].items())
         for name, state in {**saved["held"], **saved["drawn"]}.items():
+            if (stateful := self.libraries.stateful(values.get(name))) is not None:
+                stateful.load_state_dict(state)
+                continue
             if _restore(values.get(name), state):
                 continue
             if name in saved["held"] and are_only_tensors and not isinstance(values, Items):
@@ -151,6 +174,41 @@ class ScriptVariables:
             self._load(scope, values, {"plain": saved.get(scope, {}), "held": {}, "drawn": {}})
         self._code.write_back()
 
+    def scores(self) -> Record:
+        """Return copies of the counters and scores that the loop has changed, for an `EpochHistory`."""
+        found: Record = {}
+        for scope, values in self._score_scopes().items():
+            first = self._initial.get(scope, {})
+            first = first | {name: _fingerprint(value) for name, value in self._first_scores.get(scope, {}).items()}
+            for name, value in variables(values):
+                if not is_score(value):
+                    continue
+                if (scope, name) in self._always_saved or first.get(name) != _fingerprint(value):
+                    found.setdefault(scope, {})[name] = copy_score(value)
+                    self._save_always(scope, name)
+        return found
+
+    def load_scores(self, record: Record) -> None:
+        """Restore the result of `scores`. The numbers that it lacks get their initial values."""
+        for scope, values in self._score_scopes().items():
+            for name, value in self._first_scores.get(scope, {}).items():
+                if type(values.get(name)) in NUMBERS:
+                    values[name] = value
+            for name, value in record.get(scope, {}).items():
+                if values.get(name) is None or is_score(values[name]):
+                    values[name] = _in_place(values.get(name), copy_score(value))
+                self._save_always(scope, name)
+        self._code.write_back()
+
+    def _save_always(self, scope: str, name: str) -> None:
+        if name not in self._first_scores.get(scope, {}):  # Otherwise `load_state_dict` knows its initial value.
+            self._always_saved.add((scope, name))
+
+    def _score_scopes(self) -> dict[str, Values]:
+        """Leave out layers, whose numbers may describe a cached tensor."""
+        scopes = self._scopes().items()
+        return {scope: values for scope, values in scopes if not (isinstance(values, Items) or "_modules" in values)}
+
     def warn_reset_counters(self, read: int) -> None:
         """After the first batch of a run that resumed after `read` batches, warn of integers that a loop restarted."""
         now = self._scopes() if self._restored_counters else {}
@@ -174,16 +232,26 @@ class ScriptVariables:
                 continue
             if type(thing) in GENERATORS:
                 yield "drawn", name, GENERATORS[type(thing)][0](thing)
+            elif (state := self._library_state(thing)) is not None:
+                yield "held", name, state
             elif isinstance(thing, nn.Module | Optimizer):
                 if not self._is_prepared(thing) and _size(state := thing.state_dict()) < INFINITE:
                     yield "held", name, state
             elif _is_trainable(thing):
                 if id(thing) not in self._trained:
                     yield "held", name, thing
-            elif _size(plain := _unwrap(thing)) <= MAX_ELEMENTS:
+            elif _size(plain := _unwrap(thing), counts_bytes=not self.libraries.is_registered(thing)) <= MAX_ELEMENTS:
                 yield "unsaved" if isinstance(values, Items) else "plain", name, plain
-            elif not self._nested.is_own(thing) and (summary := _summary(thing)) is not None:
+            elif not self._nested.is_searched(thing) and (summary := _summary(thing)) is not None:
                 yield "unsaved", name, [summary]
+
+    def _library_state(self, thing: Any) -> Any:
+        """Return the `state_dict` of a library's object, if it has one that a checkpoint can store."""
+        if (stateful := self.libraries.stateful(thing)) is not None:
+            with ignoring_errors("reading an object's state_dict()"):
+                if _size(state := stateful.state_dict(), counts_bytes=False) <= MAX_ELEMENTS:
+                    return state
+        return None
 
     def _is_prepared(self, thing: nn.Module | Optimizer) -> bool:
         groups = [{"params": thing.parameters()}] if isinstance(thing, nn.Module) else thing.param_groups
@@ -263,7 +331,7 @@ def _elements(thing: Any) -> Any:
     return [*thing.keys(), *thing.values()] if type(thing) in DICTS else thing
 
 
-def _size(thing: Any) -> float:
+def _size(thing: Any, counts_bytes: bool = True) -> float:
     """Count elements until MAX_ELEMENTS is exceeded. Return infinity for anything but plain data."""
     size, rest = 0.0, [thing]
     while rest and size <= MAX_ELEMENTS:
@@ -275,7 +343,7 @@ def _size(thing: Any) -> float:
         elif isinstance(part, Tensor) and hasattr(part, "to_local"):  # a view of a split model, which is saved itself
             return INFINITE
         elif isinstance(part, Tensor | np.ndarray | np.generic) and is_storable(part) and not _is_trainable(part):
-            size += part.nbytes / 1000
+            size += part.nbytes / 1000 if counts_bytes else 0
         elif type(part) not in SIMPLE:
             return INFINITE
     return size
