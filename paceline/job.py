@@ -225,6 +225,10 @@ class Job:
     """The program of `paceline run` with its arguments, in place of `script`. Give it after `--`."""
     offer_project: bool = False
     """Let joining machines fetch the working directory, without its dotfiles, ignored files and keys."""
+    scheduler_steps: Literal["auto", "per_worker"] = "auto"
+    """How far a scheduler that accelerate has prepared advances in a step. "per_worker" is accelerate's rule under DDP,
+    for a length that comes from the unprepared loader. "auto" advances it once, unless the script has multiplied its
+    length by `num_processes`."""
     main_process: Literal["auto", "all", "first"] = "auto"
     """On which `machines` a library's `is_main_process`, `is_global_zero` and `should_save` are true. With "first",
     what a program uploads, deletes or logs under them happens once. "auto" is "all" with a hint."""

@@ -19,7 +19,16 @@ from paceline.job import shown as shown_value
 from paceline.policies import REGISTRY, Policy
 
 GROUPS = {
-    "Synchronisation": ("when", "workers", "most_workers", "servers", "via", "assignment", "accumulate"),
+    "Synchronisation": (
+        "when",
+        "workers",
+        "most_workers",
+        "servers",
+        "via",
+        "assignment",
+        "accumulate",
+        "scheduler_steps",
+    ),
     "Local SGD": ("autotune", "every", "outer", "parts", "delay", "mix", "merge"),
     "Large models": ("machines", "parallel", "precision", "recompute"),
     "Fault tolerance": (

@@ -62,6 +62,7 @@ def measure(settings, rows=4, encoder="unprepared"):
         ({"turns": [1, 1]}, 4, "unprepared", 8),
         ({"pipeline": 2}, 4, "unprepared", 8),
         ({"shares": [1, 1]}, 4, "prepared", 0),
+        ({"shares": [1, 1]}, 1, "none", 4),
         ({"turns": [1, 1]}, 1, "none", 0),
     ],
 )

@@ -41,6 +41,7 @@ from paceline.train.lockstep import (
 LOADER_FILE = "loader.paceline"
 """The file in the folder of `save_state` that holds the training loader's position and seed."""
 
+PER_WORKER = ", or run with --scheduler-steps per_worker, which advances it as under DDP"
 MULTIPLIED = (
     "the script has multiplied by num_processes, and the scheduler's length {verb} a multiple of the result, so it "
     "advances by {steps} in each step. To decide yourself, do not prepare it"
@@ -130,12 +131,15 @@ class Accelerator(WorkerAccelerator):
             with contextlib.suppress(TypeError):  # The loader has no length.
                 batches = len(loader.unsharded), len(loader)
                 self._schedule_checks = [
-                    ScheduleLengthCheck(optimizer, *batches) for optimizer in self._watched_optimizers
+                    ScheduleLengthCheck(optimizer, *batches, PER_WORKER if self._schedulers else "")
+                    for optimizer in self._watched_optimizers
                 ]
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Let a scheduler advance once in each step, unless its length is scaled by `num_processes`, as for DDP."""
         prepared, products = super().prepare_scheduler(scheduler), getattr(self.num_processes, "products", ())
+        if self.worker.job.scheduler_steps == "per_worker":
+            return prepared
         lengths = [number for number in numbers_in(vars(prepared.scheduler)) if number > 1]
         is_scaled = any(length % product == 0 for length in lengths for product in products)
         prepared.split_batches = not is_scaled

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
 import inspect
+import os
 from typing import TYPE_CHECKING, Any
 
 import accelerate
@@ -49,6 +51,19 @@ class Accelerator(accelerator.Accelerator):
         names = inspect.signature(accelerate.Accelerator).parameters
         super().__init__(workers.adopted_worker("accelerate"), **dict(zip(names, args, strict=False)), **kwargs)
         workers.report_output(self.project_dir)
+
+    def start_training(self, *args: Any, **kwargs: Any) -> None:
+        super().start_training(*args, **kwargs)
+        if self._lockstep.world > 1:
+            self._create_project_folder()
+
+    def _create_project_folder(self) -> None:
+        """Create `project_dir` if the main process has it. Programs for a shared disk write there in every process."""
+        folder = self.project_dir
+        exists = self._lockstep.broadcast("the project's folder", bool(folder) and os.path.isdir(folder))
+        if exists and folder:
+            with contextlib.suppress(OSError):  # Only a program that writes there needs it, and that gets an error.
+                os.makedirs(folder, exist_ok=True)
 
 
 @functools.cache

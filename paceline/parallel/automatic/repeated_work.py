@@ -33,7 +33,7 @@ MAX_SLOWDOWN = 2.0
 """Workers get equal batches, so they gain nothing beside a machine that takes this many times as long."""
 
 WINDOW_STEPS = 3
-"""The median of so many consecutive steps leaves out an evaluation, an audit or a checkpoint."""
+"""The median of so many consecutive steps leaves out an evaluation or a checkpoint."""
 
 KEPT_SETTINGS = ("listen", "advertise", "tls", "network", "seed", "threads", "precision", "runs", "log_with")
 """These mean the same for workers, so the suggested command repeats them."""
@@ -101,7 +101,11 @@ class RepeatedWork:
 
     def _read_clocks(self) -> Sample:
         now_s = read_clock(self._mesh.device)
-        return Sample(now_s, now_s - self._mesh.waited_s - self._shared.gradients.overhead_s - self._excluded_s)
+        shared = self._shared
+        return Sample(
+            step_s=now_s - shared.audit_budget.total_s,  # Most of a way's first steps have an audit.
+            repeated_s=now_s - self._mesh.waited_s - shared.gradients.overhead_s - self._excluded_s,
+        )
 
     def after_step(self) -> None:
         """End the step's sample, report a full window, and begin the next sample if one is due."""
@@ -163,7 +167,7 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
         return []
     amount = f"{sample.repeated_s / sample.step_s:.0%} of a step ({Seconds(sample.repeated_s)})"
     if is_alone:
-        finding = f"The machines share nothing, although {amount} goes into its batches."
+        finding = f"One machine does all the work, and spends {amount} on loading and computing its batches."
     else:
         examples = "frozen models, generation, loading data or a batch of one row"
         finding = f"Every machine repeats {amount}, in work that is not shared, such as {examples}."
@@ -173,8 +177,9 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
     return [
         finding,
         f"To divide that work, give each machine its own batches: {workers_command(job)}",
-        f"Divide the program's batch size or gradient accumulation by {count} for that, or a step has {count} times "
-        "as many examples. As under DDP, batch norm and in-batch negatives then see one machine's batch.",
+        f"Divide the program's batch size or gradient accumulation by {count} for that. If you cannot, a step has "
+        f"{count} times as many examples, so take fewer steps. As under DDP, batch norm and in-batch negatives see "
+        "only one machine's batch.",
     ]
 
 

@@ -233,7 +233,7 @@ class SharedModel:
             self.gradients.drain()
             with (
                 using_shards(),
-                self.gradients.timed(call.is_training),
+                self.gradients.timed(call.is_training, is_shared=False),
                 self.interceptor.computing(),
                 randomness.kept_in_step(self.mesh.device),
             ):
@@ -244,7 +244,11 @@ class SharedModel:
     def whole_backward(self, work: Workload, scale: Scale) -> Tensor:
         """Like `whole`, for `WayRunner.run_loss`."""
         self.gradients.drain()
-        with self.gradients.timed(), self.interceptor.computing(), randomness.kept_in_step(self.mesh.device):
+        with (
+            self.gradients.timed(is_shared=False),
+            self.interceptor.computing(),
+            randomness.kept_in_step(self.mesh.device),
+        ):
             torch.autograd.backward(scale(loss := work.function(work.batch)))
         return loss.detach()
 

@@ -19,9 +19,11 @@ class ScheduleLengthCheck:
     """Warn about a scheduler that advances in each step, and whose length was computed from the unprepared loader.
 
     That loader has `whole` batches in an epoch. This worker takes only `share` of them, so the schedule never ends.
+    `other_fix` ends the warning.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, whole: int, share: int) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, whole: int, share: int, other_fix: str = "") -> None:
+        self._other_fix = other_fix
         self._whole, self._share = whole, share
         self._steps = 0
         self._accumulation = 1
@@ -47,7 +49,7 @@ class ScheduleLengthCheck:
                 notice(
                     f"{type(scheduler).__name__} was made for {steps:g} steps, {whole} an epoch, of "
                     f"which each worker takes {share}: it will not finish. Create it after prepare(), "
-                    "from the len() of the prepared loader"
+                    f"from the len() of the prepared loader{self._other_fix}"
                 )
                 return
 
