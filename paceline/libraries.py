@@ -172,7 +172,7 @@ TRANSFORMERS = Library(
         "_save_optimizer_and_scheduler _save_rng_state compute_loss create_accelerator_and_postprocess evaluation_loop "
         "floating_point_ops get_batch_samples get_total_train_batch_size get_train_dataloader is_local_process_zero "
         "is_world_process_zero log prediction_step push_to_hub save_model set_initial_training_values train "
-        "training_step",
+        "training_step _move_model_to_device",
         "transformers.training_args:TrainingArguments": "_setup_devices",
     },
     recent={

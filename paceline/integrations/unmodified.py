@@ -38,7 +38,14 @@ def _patch_lightning(module: Any) -> None:
     module.Trainer.__init__ = init
 
 
+def _patch_loading(module: Any) -> None:
+    from paceline.integrations.pretrained import load_large_models_on_host
+
+    load_large_models_on_host(module)
+
+
 PATCHES: dict[str, Callable[[Any], None]] = {
+    "transformers.modeling_utils": _patch_loading,
     "transformers.trainer": lambda module: _patch_class(module.Trainer, "trainer_class"),
     "accelerate.accelerator": lambda module: _patch_class(module.Accelerator, "accelerator_class"),
     "lightning.pytorch.trainer.trainer": _patch_lightning,

@@ -22,6 +22,10 @@ class ForwardWrapper:
         self.__name__ = "forward"
         vars(module)["forward"] = self
 
+    def remove(self) -> None:
+        """Undo this wrapper, which must be the outermost one."""
+        vars(self.module)["forward"] = self.__wrapped__
+
     def __deepcopy__(self, memo: dict[int, Any]) -> ForwardWrapper:
         copied = memo[id(self)] = object.__new__(type(self))
         vars(copied).update(copy.deepcopy(vars(self), memo))
@@ -35,4 +39,4 @@ def remove_wrappers(model: nn.Module) -> None:
     """Undo the wrappers of an earlier run in this process, such as those of `precision` and `recompute`."""
     for module in model.modules():
         while isinstance(wrapper := vars(module).get("forward"), ForwardWrapper):
-            vars(module)["forward"] = wrapper.__wrapped__
+            wrapper.remove()

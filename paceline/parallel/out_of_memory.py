@@ -27,6 +27,11 @@ FIX = (
     "the machines leave more room; or add a machine"
 )
 
+BEFORE_SPLIT_FIX = (
+    "leave the model that you train on the CPU: remove its .to(device), .cuda() or device_map, because paceline "
+    "moves each machine's part. Before training, call it only under torch.no_grad()"
+)
+
 PIECES = 64
 """A test allocation has so many parts, which a fragmented cache can serve as it serves a pass."""
 
@@ -39,15 +44,20 @@ class MemoryFailures:
         restarts: How often the run has started again for that reason.
         has_smaller_way: Returns whether a restart would lose no more than a step, and find a way that needs less.
         detail: A likely cause, if one is known.
+        has_begun_split: Whether paceline has taken over the model. Before that, the script itself fills the device.
     """
 
     restarts: int = 0
     has_smaller_way: Callable[[], bool] = lambda: False
     detail: str = ""
+    has_begun_split: bool = False
 
     def explain(self, error: BaseException, machine: int, step: int, may_restart: bool) -> PacelineError:
         """Return the run's error for a failed allocation."""
         cause = error.what if isinstance(error, PacelineError) else f"{type(error).__name__}: {error}"
+        if not self.has_begun_split and type(error).__name__ == "OutOfMemoryError":
+            what = f"machine {machine} ran out of memory before the model was split ({cause})"
+            return TrainError(what, BEFORE_SPLIT_FIX)
         what = "; ".join(filter(None, [f"machine {machine} ran out of memory in step {step}", self.detail]))
         if may_restart and self.restarts < MAX_RESTARTS and self.has_smaller_way():
             return WayTooLarge(f"{what}, so the machines need a smaller way", FIX)

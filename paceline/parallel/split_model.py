@@ -325,6 +325,9 @@ def _equalize(model: nn.Module, spec: ModelSpec, mesh: RankMesh) -> None:
             raise ModelError(what, "build the same model and optimizer in every process")
     tensors = _named_tensors(model)
     if name := next((name for name, tensor in tensors.items() if tensor.is_meta), None):
+        if any(hasattr(module, "hf_device_map") for module in model.modules()):
+            fix = "remove the device_map, because paceline places each part of the model"
+            raise ModelError(f"the model's device_map has offloaded {name}, so it cannot be trained", fix)
         raise ModelError(
             f"{name} is on the meta device, so it has no values",
             "build the model under `with paceline.file_backed_parameters():` instead, or fill it from a mapped file "

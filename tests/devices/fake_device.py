@@ -4,7 +4,7 @@ Call `install` in a process before its first backward pass, or start processes w
 
 - `fake_streams.py` checks the order of work. `queue_work` advances its clock, and `counting` counts waits and copies.
 - `fake_memory.py` runs the CPU's kernels, and refuses tensors of different devices.
-- `fake_module.py` has several devices, each with its own generator.
+- `fake_module.py` has several devices, each with its own generator, and optionally with a capacity.
 - `fake_collectives.py` replaces NCCL.
 
 Unlike on a GPU, autocast changes nothing, and FSDP never frees its gathered parameters.
@@ -63,6 +63,10 @@ def install(devices: int = 0) -> torch.device:
         _libraries.extend([*fake_memory.register(), fake_collectives.register()])
         fake_module.install()
         torch.autograd._engine_run_backward = _run_backward
+        if fake_module.module.capacity_bytes:
+            from paceline.parallel.sharing import common_draws
+
+            common_draws.LARGE = 1 << 12  # Its samples take a few megabytes, which is all that such a device has.
         nccl.DEVICE_TYPES.add("fake")
         device_transfer.STREAMED.add("fake")
         vars(device_transfer).update(
@@ -72,8 +76,12 @@ def install(devices: int = 0) -> torch.device:
     return torch.device("fake", 0)
 
 
-def environment(devices: int = 2) -> dict[str, str]:
+def environment(devices: int = 2, capacity_bytes: int = 0) -> dict[str, str]:
     """Return the variables with which every new Python process has this many devices from its start."""
     folder = Path(__file__).parent
     path = [str(folder / "site"), str(folder.parent.parent), os.environ.get("PYTHONPATH", "")]
-    return {"PYTHONPATH": os.pathsep.join(filter(None, path)), "FAKE_DEVICES": str(devices)}
+    return {
+        "PYTHONPATH": os.pathsep.join(filter(None, path)),
+        "FAKE_DEVICES": str(devices),
+        "FAKE_DEVICE_BYTES": str(capacity_bytes),
+    }

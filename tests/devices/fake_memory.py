@@ -46,6 +46,8 @@ def seen_by_cpu(tensor: Tensor) -> Tensor:
 
 def _seen_by_device(tensor: Tensor, index: int) -> Tensor:
     """Return a tensor of a device over the same memory, which it keeps alive."""
+    if module.capacity_bytes:
+        module.allocate(tensor.untyped_storage(), index)
     capsule = torch._C._to_dlpack(tensor)
     get = ctypes.pythonapi.PyCapsule_GetPointer
     get.restype, get.argtypes = ctypes.c_void_p, (ctypes.py_object, ctypes.c_char_p)
@@ -159,6 +161,10 @@ def _copy_from(source: Tensor, target: Tensor, non_blocking: bool = False) -> Te
     return target
 
 
+def _run_quantized(name: str, *args: Any) -> Any:
+    return _run(getattr(torch.ops.bitsandbytes, name).default, *args)
+
+
 def _convolution(*args: Any) -> Any:
     return _run(torch.ops.aten.convolution.default, *args)
 
@@ -227,4 +233,8 @@ def register() -> list[torch.library.Library]:
     some.impl("convolution_backward_overrideable", _convolution_backward, "PrivateUse1")
     _allocate_storages_as_tensors()
     _default_to_the_current_device()
-    return [everything, some]
+    # As on a GPU, each of these is one kernel. The library's versions for unknown devices need large temporaries.
+    quantized = torch.library.Library("bitsandbytes", "IMPL")
+    for name in ("quantize_4bit", "dequantize_4bit"):
+        quantized.impl(name, functools.partial(_run_quantized, name), "PrivateUse1")
+    return [everything, some, quantized]

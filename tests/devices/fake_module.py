@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
+import weakref
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +17,12 @@ from tests.devices import fake_streams
 
 
 class DeviceModule:
-    """As with CUDA, each thread has its own current device."""
+    """As with CUDA, each thread has its own current device.
+
+    Attributes:
+        capacity_bytes: Allocations beyond it fail. It is the process's, so its devices then count as its own.
+            With 0, memory is neither limited nor counted.
+    """
 
     Stream, Event = fake_streams.Stream, fake_streams.Event
     current_stream = staticmethod(fake_streams.current_stream)
@@ -25,6 +32,8 @@ class DeviceModule:
     def __init__(self) -> None:
         self.count = 1
         self.free_bytes = 80 * 10**9
+        self.capacity_bytes = int(os.environ.get("FAKE_DEVICE_BYTES", "0"))
+        self._allocations: list[dict[int, int]] = [{} for _ in range(8)]
         self.default_generators = [torch.Generator().manual_seed(index) for index in range(8)]
         self._thread = threading.local()
 
@@ -65,18 +74,33 @@ class DeviceModule:
         return stream or contextlib.nullcontext()
 
     def get_device_properties(self, device: Any = None) -> Any:
-        return SimpleNamespace(name="test device", uuid=f"fake-{self.index_of(device)}", total_memory=80 * 10**9)
+        uuid = f"fake-{self.index_of(device)}" + (f"-{os.getpid()}" if self.capacity_bytes else "")
+        return SimpleNamespace(name="test device", uuid=uuid, total_memory=self.mem_get_info(device)[1])
 
     def get_device_name(self, device: Any = None) -> str:
         return "test device"
 
     def mem_get_info(self, device: Any = None) -> tuple[int, int]:
+        if self.capacity_bytes:
+            return self.capacity_bytes - self.memory_allocated(device), self.capacity_bytes
         return self.free_bytes, 80 * 10**9
 
     def memory_allocated(self, device: Any = None) -> int:
-        return 0
+        return sum(self._allocations[self.index_of(device)].values())
 
     memory_reserved = memory_allocated
+
+    def allocate(self, storage: torch.UntypedStorage, index: int) -> None:
+        """Count a storage as a device's memory until it is freed."""
+        allocations = self._allocations[index]
+        if id(storage) in allocations:
+            return
+        free, total = self.mem_get_info(index)
+        if storage.nbytes() > free:
+            what = f"fake:{index} is out of memory: {storage.nbytes()} bytes are needed, and {free} of {total} are free"
+            raise torch.OutOfMemoryError(what)
+        allocations[id(storage)] = storage.nbytes()
+        weakref.finalize(storage, allocations.pop, id(storage))
 
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
         return [torch.float16, torch.bfloat16]

@@ -17,7 +17,7 @@ from paceline.errors import ScriptError
 from paceline.integrations.huggingface import process_state
 from paceline.libraries import TORCHMETRICS
 from paceline.log import notice
-from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce
+from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce, waiting_blocks
 
 COUNTED_ONCE = (
     "every worker has evaluated all of the data, because the loop gathered nothing in its first batch, so equal "
@@ -53,10 +53,13 @@ class WorkerAccelerator(accelerate.Accelerator):
 
     # Preparing --------------------------------------------------------------------------------------------------------
 
-    def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
+    def prepare_model(self, model: nn.Module, device_placement: bool | None = None, *args: Any, **kwargs: Any) -> Any:
         """Prepare as in one process, because paceline averages the gradients."""
+        is_moved = self.device_placement if device_placement is None else device_placement
+        if is_moved and self.worker.job.parallel.ranks > 1 and not self.verify_device_map(model):
+            waiting_blocks.hold_back_if_large(model, self.device)
         with process_state.as_one_process():
-            return super().prepare_model(*args, **kwargs)
+            return super().prepare_model(model, device_placement, *args, **kwargs)
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """Return a loader whose batches are divided among the workers."""

@@ -10,8 +10,9 @@ from typing import Any
 
 import torch
 from accelerate import DistributedType
-from transformers import TrainingArguments
+from transformers import TrainingArguments, modeling_utils
 
+from paceline.integrations.pretrained import load_large_models_on_host
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import select_device
 
@@ -35,6 +36,12 @@ def keep_arguments_on_device(local_rank: int) -> None:
         return device
 
     cached.func = setup_devices
+
+
+def watch_device_maps(_local_rank: int) -> None:
+    """Keep a `device_map` from filling the worker's device with a model that is going to be split."""
+    if torch.accelerator.current_accelerator() is not None:
+        load_large_models_on_host(modeling_utils)
 
 
 @contextlib.contextmanager

@@ -17,10 +17,11 @@ from transformers.trainer_callback import ExportableState, TrainerState
 from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.huggingface.process_state import replaced
 from paceline.integrations.huggingface.trainer_files import TrainerFiles
+from paceline.integrations.huggingface.trainer_placement import TrainerPlacement
 from paceline.train.lockstep import LoopCheckpoints, ShardedLoader
 
 
-class TrainerResume(TrainerFiles):
+class TrainerResume(TrainerPlacement, TrainerFiles):
     """The overrides for resuming, from the run's checkpoint or from one of the Trainer."""
 
     _checkpoints: LoopCheckpoints

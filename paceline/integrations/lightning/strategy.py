@@ -24,7 +24,7 @@ from paceline.integrations.lightning.turns import EvaluationStepsInTurn, StepsIn
 from paceline.integrations.workers import lockstep_for
 from paceline.model import batch_norm
 from paceline.train.base_worker import BaseWorker
-from paceline.train.lockstep import TIMEOUT_S, LoopCheckpoints, ShardedLoader, of_source, reduce
+from paceline.train.lockstep import TIMEOUT_S, LoopCheckpoints, ShardedLoader, of_source, reduce, waiting_blocks
 
 _layer_hyperparameters = weakref.WeakKeyDictionary[torch.nn.Module, LayerHyperparameters]()
 """Those of each split module, which outlives its first Trainer."""
@@ -91,8 +91,11 @@ class PacelineStrategy(Strategy):
         return getattr(self.worker, "checking", False)
 
     def model_to_device(self) -> None:
-        if not self._lockstep.is_prepared or self.worker.job.parallel.ranks == 1:  # A split model places its parts.
-            self.model.to(self.root_device)
+        if self.worker.job.parallel.ranks > 1:
+            if self._lockstep.is_prepared:  # A split model places its parts.
+                return
+            waiting_blocks.hold_back_if_large(self.model, self.root_device)
+        self.model.to(self.root_device)
 
     def setup_environment(self) -> None:
         super().setup_environment()

@@ -29,10 +29,12 @@ from paceline.log import ignoring_errors
 from paceline.model import scratch, trees
 from paceline.model.allocator import release_freed_tensors
 from paceline.model.describe import is_standard
+from paceline.model.device_identity import device_id
 from paceline.model.optimizers.small_copy import SmallCopy, without_traces
 from paceline.parallel.free_memory import free_bytes, used_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.out_of_memory import REMEDIES
+from paceline.parallel.quantized import named_scales
 from paceline.parallel.sharing.placement import Placement, Unit, sum_by_rank
 
 MARGINS = (0.85, 0.92, 1.0)
@@ -82,6 +84,7 @@ class MemoryPlan:
         mesh: LinkMesh,
         has_feedback: bool = False,
     ) -> None:
+        mesh.first_failure.memory.has_begun_split = True
         trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
         self.feedback_bytes = FEEDBACK_BYTES * trained if has_feedback else 0
         self.activations: dict[Unit, float] = {}
@@ -106,7 +109,12 @@ class MemoryPlan:
         loaded = {name: each for name, each in model.named_parameters() if each.device == mesh.device}
         own_bytes = sum(each.nbytes for each in scratch.without_files(loaded).values())
         self._foreign_bytes = used_bytes(mesh.device) - own_bytes
-        own = transport.host() + str(mesh.device), mesh.memory_bytes, free_bytes(mesh.device), own_bytes
+        # Under `paceline run`, each process of a host knows its own GPU as number 0.
+        place = transport.host() + ("cpu" if mesh.device.type == "cpu" else device_id(mesh.device))
+        # Every rank gets the scales of all quantized weights, whichever stage it holds.
+        scale_bytes = sum(each.nbytes for _, each in named_scales(model) if each.device != mesh.device)
+        self._foreign_bytes += scale_bytes
+        own = place, mesh.memory_bytes, free_bytes(mesh.device) - scale_bytes, own_bytes
         rows = mesh.all_gather("free memory", own)
         self.has_grants = any(given for _, given, *_ in rows)
         self.places = places = [place for place, *_ in rows]

@@ -10,6 +10,7 @@ from typing import NoReturn
 from paceline.errors import PacelineError, StopRequested, TrainError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import RestartRequired
+from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.runtime.launch.joined_worker import begin
 from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.launch.script_restart import RestartableJoin
@@ -71,6 +72,9 @@ class _ProgramJoin(RestartableJoin):
             super().restart_after(error)
         if self._channel.trainer != os.getpid():
             return
+        group = self.joined.group
+        if error is not None and is_out_of_memory(error) and group is not None:
+            error = group.failure.error or error  # The run's version says what to change.
         if isinstance(error, PacelineError):
             self._channel.report_end(error)
         elif isinstance(error, KeyboardInterrupt) or self.interrupts.was_received:

@@ -16,9 +16,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.costs.units import Bytes
-from paceline.errors import PacelineError
+from paceline.errors import PacelineError, TrainError
 from paceline.parallel.file_backed import file_backed_beyond
 from paceline.parallel.free_memory import free_bytes
+from paceline.parallel.out_of_memory import BEFORE_SPLIT_FIX
+from paceline.parallel.waiting_blocks import expecting_split, is_split_expected
 from paceline.runtime.program.channel import NOT_JOINED_FIX, ONE_PROCESS_FIX, Channel
 
 until_joined = contextlib.ExitStack()
@@ -46,6 +48,7 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
     if assignment.job["machines"] > 1:
         room = min(Bytes(assignment.options.get("memory") or sys.maxsize), free_bytes(torch.device("cpu")))
         until_joined.enter_context(file_backed_beyond(room / 2))
+        until_joined.enter_context(expecting_split())
         if assignment.is_local and not assignment.is_writer and assignment.job["patch_torch"]:
             # Before it joins, a program may be building its data file by appending.
             until_joined.callback(_leave_appending_to_writer, channel, Path(working_folder))
@@ -59,6 +62,8 @@ def _print_unless_reported(channel: Channel, previous: Any, kind: type, error: B
         channel.report_end(error)
     elif not (is_echo or channel.refusal or isinstance(error, KeyboardInterrupt)):
         previous(kind, error, trace)
+        if isinstance(error, torch.OutOfMemoryError) and is_split_expected() and channel.trainer is None:
+            channel.report_end(TrainError("the program ran out of memory before its model was split", BEFORE_SPLIT_FIX))
 
 
 def _leave_appending_to_writer(channel: Channel, project: Path) -> None:

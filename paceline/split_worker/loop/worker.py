@@ -22,6 +22,7 @@ from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.split_model import equalize_frozen
 from paceline.parallel.torch_mesh import TorchMesh
+from paceline.parallel.waiting_blocks import expecting_split
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.divergence import DivergenceWatchdog
@@ -69,6 +70,7 @@ class SplitWorker(Worker):
             self._context.cleanup.callback(DivergenceWatchdog(self._mesh).close)
         if self._mesh.is_leader:
             self._context.cleanup.callback(self._in_flight.write_own_logs)
+        self._context.cleanup.enter_context(expecting_split())
         self._building = self._context.cleanup.enter_context(contextlib.ExitStack())
         if isinstance(self._mesh, LinkMesh):
             granted = self._mesh.memory_bytes if self.device.type == "cpu" else None

@@ -5,6 +5,7 @@ steps. Read `peers.py`, `steps.py` and `training_loader.py` first. `checkpoints.
 `process_group.py` each build on those three.
 """
 
+from paceline.parallel import waiting_blocks
 from paceline.train import rng_state
 from paceline.train.checks.schedule_length import ScheduleLengthCheck, numbers_in
 from paceline.train.device import on_assignment, select_device
@@ -34,4 +35,5 @@ __all__ = [
     "register_missed_schedulers",
     "rng_state",
     "select_device",
+    "waiting_blocks",
 ]
