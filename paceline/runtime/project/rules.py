@@ -20,6 +20,9 @@ MAX_NAME_BYTES, MAX_PATH_BYTES = 255, 768
 FETCHED_MARK = ".paceline-project"
 """The file in a fetched folder that holds the hash of the accepted offer."""
 
+ROOT_MARKER = ".project-root"
+"""The only dotfile that travels. Programs that use rootutils find their folder by it, and no tool executes it."""
+
 STARTED_IN = "PACELINE_STARTED_IN"
 """Holds the folder in which `join --fetch` was typed. Stage files stay there, so they outlast a changed project."""
 
@@ -89,7 +92,7 @@ def path_problem(path: str) -> Reason | None:
         return Reason.BAD_NAME
     if any(SECRET_NAME.fullmatch(name) or name.startswith(".env") for name in names):
         return Reason.SECRET
-    if any(name.startswith(".") for name in names):
+    if path != ROOT_MARKER and any(name.startswith(".") for name in names):
         return Reason.DOTFILE
     return Reason.GENERATED if "__pycache__" in names else None
 

@@ -37,6 +37,14 @@ def publish(job=JOB):
     return said
 
 
+def test_the_root_marker_is_the_only_dotfile_that_travels():
+    write(".project-root", ".project-root2", "a/.project-root")
+    assert offered() == {".project-root"}
+    assert rules.path_problem(".project-root/a") == Reason.DOTFILE
+    write(".project-root", text=f"hf_{LETTERS[:34]}")
+    assert not offered()
+
+
 def test_each_kind_of_file_stays_home_for_its_reason():
     kept = {"tokenizer.json", "tokens.txt", "special_tokens_map.json", "env/cartpole.py", "größe 1.txt"}
     write(*kept, ".env", "a/id_rsa", "hf_token.txt", ".git/config", "../outside", "big", "a\x1bb", "c\udcff", "a.log")
