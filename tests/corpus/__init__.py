@@ -2,4 +2,5 @@
 
 `recipes/` has the scripts, `script.py` wraps one for a run, and `outcomes.py` runs and compares it. `results.json`
 stores what `python -m tests.corpus --write` found. `page.py` makes the manual's table of it, and the tests check it.
+`programs/` has whole programs that do not mention paceline, for `test_programs.py`.
 """

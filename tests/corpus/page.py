@@ -34,6 +34,11 @@ def page(table):
             if outcome.result != "equal" or (way == "chosen" and not outcome.uses_both):
                 result = "no gain" if outcome.result == "equal" else outcome.result
                 reasons["automatic" if way == "chosen" else f"`{way}`", result, outcome.reason].append(f"`{name}`")
+    yield (
+        "Three whole programs in `tests/corpus/programs/` also run under `paceline run`, on machines that share no "
+        "disk. They have an unprepared frozen model, a tracker, save hooks, sampling callbacks, an EMA and early "
+        "stopping, and they load what they have saved."
+    )
     yield "## Ways that do not work"
     yield "The reasons are paceline's own messages."
     yield table(["Recipes", "Way", "Result", "Reason"], [(", ".join(names), *key) for key, names in reasons.items()])

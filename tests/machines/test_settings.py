@@ -113,6 +113,7 @@ SEEN_ELSEWHERE = {
     "parallel.micro_batches": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "parallel.schedule": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "replicas": "machines.test_settings:test_replicas_save_without_save_every",
+    "main_process": "integrations.test_main_process:test_guarded_code_and_the_last_lines_give_one_processs_results",
     "copy_base": "integrations.test_pretrained_base:test_a_run_that_never_copies_stores_an_adapter",
 }
 """The test that runs machines with the key, or with the behaviour that it selects."""

@@ -7,7 +7,6 @@ import dataclasses
 import functools
 import json
 import math
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -225,7 +224,7 @@ class Accelerator(WorkerAccelerator):
     def is_main_process(self) -> bool:
         """Whether this process passes the guard. The job's `main_process` says on which machines it does."""
         if hasattr(self, "_lockstep"):  # A copy in a loader's process has none.
-            main_process.mention_setting(self._lockstep, sys._getframe(1).f_globals.get("__name__", ""))
+            main_process.mention_setting(self._lockstep)
         return bool(super().is_main_process)
 
     def main_process_first(self) -> contextlib.AbstractContextManager[None]:
@@ -264,8 +263,10 @@ class Accelerator(WorkerAccelerator):
         return process_state.as_one_process(False if self.worker.process_rank else None)
 
     def init_trackers(self, *args: Any, **kwargs: Any) -> None:
-        """Start the trackers in one process."""
-        if not self.worker.process_rank:
+        """Start the trackers in one process. The others get stand-ins, because they may pass the same guards."""
+        if self.worker.process_rank:
+            self.trackers += [main_process.SilentTracker(each) for each in self.log_with]
+        else:
             super().init_trackers(*args, **kwargs)
 
     def _mute_trackers(self) -> None:

@@ -7,12 +7,14 @@ to select their rows and seeds. So `main_process = "first"` replaces the guards 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import socket
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate.state import PartialState, do_nothing
+from accelerate.tracking import GeneralTracker
 from transformers import TrainingArguments
 
 from paceline.log import notice
@@ -55,12 +57,32 @@ def following_index() -> Iterator[None]:
         _suspensions -= 1
 
 
-def mention_setting(lockstep: Lockstep, reader: str) -> None:
-    """Name the setting once, if the module `reader` of an unchanged program has read `is_main_process`."""
+def mention_setting(lockstep: Lockstep) -> None:
+    """Name the setting once, if an unchanged program reads `is_main_process`. Only that property calls this."""
     job = lockstep.worker.job
     is_repeated = job.command and job.machines > 1 and job.main_process == "auto"
+    frame: Any = inspect.currentframe()
+    reader = frame.f_back.f_back.f_globals.get("__name__", "")
     if is_repeated and lockstep.is_writer and reader.partition(".")[0] not in ("accelerate", "paceline"):
         notice(ON_EVERY_MACHINE)
+
+
+class SilentTracker:
+    """Stands for a tracker and for its client, such as TensorBoard's writer. It accepts any call, and logs nothing."""
+
+    def __init__(self, given: Any) -> None:
+        self.name = given.name if isinstance(given, GeneralTracker) else str(given)
+
+    def __getattr__(self, name: str) -> SilentTracker:
+        if name.startswith("_") or name == "state_dict":  # Checkpoints and copies must find nothing in it.
+            raise AttributeError(name)
+        return self
+
+    def __call__(self, *args: Any, **kwargs: Any) -> SilentTracker:
+        return self
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        """Programs assign to a run's summary."""
 
 
 def _close_guard(owner: type, name: str, cleanup: contextlib.ExitStack) -> None:
