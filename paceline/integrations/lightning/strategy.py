@@ -132,6 +132,9 @@ class PacelineStrategy(Strategy):
             norms = batch_norm.all_layers(self.model)
             if not all(isinstance(each, torch.nn.SyncBatchNorm) for each in norms):  # as after an earlier fit
                 layer_sync.apply(self.model)
+        module = self.lightning_module
+        if trainer.state.fn == "fit" and self.worker.job.parallel.ranks > 1 and not self._lockstep.is_prepared:
+            _layer_hyperparameters[module] = LayerHyperparameters(module, module.hparams)
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
@@ -148,9 +151,6 @@ class PacelineStrategy(Strategy):
             raise ScriptError(what, "remove it, and call worker.clip_grad_norm_() in on_before_optimizer_step()")
         if self.worker.job.batch_size:
             trainer.fit_loop.setup_data()  # prepare() checks that a loader has taken this batch size.
-        module = self.lightning_module
-        if self.worker.job.parallel.ranks > 1 and not self._lockstep.is_prepared:
-            _layer_hyperparameters[module] = LayerHyperparameters(module, module.hparams)
         originals = self.optimizers
         self.optimizers = self._lockstep.prepare([self.model], self.optimizers)
         for prepared, original in zip(self.optimizers, originals, strict=True):
