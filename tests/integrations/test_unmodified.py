@@ -107,6 +107,16 @@ def test_a_resumed_accelerate_loop_warns_of_the_epochs_that_it_evaluates_again(p
     torch.testing.assert_close(weights(tmp_path / "out"), weights(tmp_path / "plain"), rtol=0, atol=1e-5)
 
 
+def test_a_fabric_program_is_refused_by_name(tmp_path):
+    (tmp_path / "loop.py").write_text(
+        "import lightning, torch\n"
+        "model = torch.nn.Linear(1, 1)\n"
+        "lightning.Fabric(accelerator='cpu').setup(model, torch.optim.SGD(model.parameters()))[1].step()\n"
+    )
+    with Terminal(tmp_path, "paceline run -- loop.py") as run:
+        assert "error: the program trains with Lightning Fabric" in run.expect_exit(2)
+
+
 @pytest.mark.parametrize("arguments", [{"devices": 2}, {"devices": [0, 1]}, {"num_nodes": 2}, {"strategy": "fsdp"}])
 def test_lightning_may_not_distribute_the_training_itself(arguments):
     with pytest.raises(ScriptError, match=next(iter(arguments))):

@@ -40,6 +40,9 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
         raise channel.refuse(f"the command starts {count} training processes itself", ONE_PROCESS_FIX)
 
     def refuse_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if _has_fabric_optimizer():
+            what = "the program trains with Lightning Fabric, which `paceline run` does not support"
+            raise channel.refuse(what, f"use Lightning's Trainer, or remove Fabric; {NOT_JOINED_FIX}")
         what = f"the program steps {type(optimizer).__name__} without Trainer, accelerate or Lightning"
         raise channel.refuse(f"{what}, so each machine would train alone", NOT_JOINED_FIX)
 
@@ -52,6 +55,13 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
         if assignment.is_local and not assignment.is_writer and assignment.job["patch_torch"]:
             # Before it joins, a program may be building its data file by appending.
             until_joined.callback(_leave_appending_to_writer, channel, Path(working_folder))
+
+
+def _has_fabric_optimizer() -> bool:
+    """Fabric derives a class for each optimizer that it sets up. Any use of Lightning imports its modules."""
+    modules = (sys.modules.get(f"{package}.wrappers") for package in ("lightning.fabric", "lightning_fabric"))
+    wrappers = (getattr(module, "_FabricOptimizer", None) for module in modules)
+    return any(wrapper is not None and wrapper.__subclasses__() for wrapper in wrappers)
 
 
 def _print_unless_reported(channel: Channel, previous: Any, kind: type, error: BaseException, trace: Any) -> None:
