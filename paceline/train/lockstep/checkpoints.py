@@ -109,10 +109,13 @@ class LoopCheckpoints:
 
     def _replay_scores(self) -> None:
         """Set the script's counters and best scores to those of the epoch that has just been skipped."""
+        variables = self._state.variables
         # A train function may tell a replayed epoch by its empty totals. A command would divide by them.
-        record = self._history.for_replay(self.epoch, with_totals=bool(self._lockstep.worker.job.command))
+        record = self._history.for_replay(
+            self.epoch, variables.first_scores, with_totals=bool(self._lockstep.worker.job.command)
+        )
         if record is not None:
-            self._state.variables.load_scores(record)
+            variables.load_scores(record)
 
     def _record_scores(self, records: dict[int, Record], epoch: int) -> None:
         if self.loader is not None and self._lockstep.is_prepared and epoch < MAX_EPOCHS:

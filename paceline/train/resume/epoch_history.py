@@ -6,16 +6,19 @@ All replayed epochs evaluate the checkpoint's weights. Left alone, a script woul
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from paceline.model.serialization.state_dicts import is_storable
 from paceline.train.resume.script_frames import Values
 
 MAX_EPOCHS = 1000
 MAX_LIST_ITEMS = 100
+NO_SCORE_YET = (None, math.inf, -math.inf, 0, -1)
 
 Record = dict[str, Values]
 """The scores that differ from their initial values, by scope and name."""
@@ -26,7 +29,8 @@ def is_score(value: Any) -> bool:
     if type(value) is dict:
         return len(value) <= MAX_LIST_ITEMS and all(type(key) is str and _is_flat(item) for key, item in value.items())
     if isinstance(value, Tensor):
-        return value.ndim == 0 and not (value.requires_grad and value.is_leaf)
+        is_weight = hasattr(value, "to_local") or (value.requires_grad and value.is_leaf)
+        return not is_weight and value.ndim == 0 and is_storable(value)
     return _is_flat(value)
 
 
@@ -55,19 +59,26 @@ class EpochHistory:
     def state_dict(self) -> dict[str, dict[int, Record]]:
         return {"starts": self.starts, "ends": self.ends}
 
-    def for_replay(self, epoch: int, with_totals: bool) -> Record | None:
+    def for_replay(self, epoch: int, initial: Record, with_totals: bool) -> Record | None:
         """Return the scores with which the code after an epoch runs again, or None if they are unknown.
 
         Args:
             epoch: The replayed epoch.
+            initial: The values before the first epoch.
             with_totals: Whether to include what the loop over its batches has computed, such as the sum of the losses.
 
         An epoch that improved on the best score may not do so now. The patience that it won back is therefore granted
         beforehand:
 
         >>> history = EpochHistory({"starts": {4: {"f": {"waited": 1, "best_epoch": 2}}, 5: {"f": {"best_epoch": 4}}}})
-        >>> history.for_replay(4, with_totals=False)
+        >>> history.for_replay(4, {}, with_totals=False)
         {'f': {'best_epoch': 4}}
+
+        A script may also stop at its first miss, so the score that the epoch has beaten gets its initial value:
+
+        >>> history = EpochHistory({"starts": {4: {"f": {"best": 0.5}}, 5: {"f": {"best": 0.4}}}})
+        >>> history.for_replay(4, {"f": {"best": math.inf}}, with_totals=False)
+        {'f': {}}
         """
         if (start := self.starts.get(epoch)) is None:
             return None
@@ -76,7 +87,17 @@ class EpochHistory:
         following = self.starts.get(epoch + 1, start)
         for scope, values in record.items():
             _grant_patience(values, start.get(scope, {}), following.get(scope, {}), epoch)
+            for name, first in initial.get(scope, {}).items():
+                if first in NO_SCORE_YET and _was_beaten(
+                    *(each.get(scope, {}).get(name) for each in (start, end, following))
+                ):
+                    del values[name]
         return record
+
+
+def _was_beaten(start: Any, end: Any, following: Any) -> bool:
+    """Return whether this is a float that only the code after the epoch has changed."""
+    return all(isinstance(each, float) for each in (start, end, following)) and bool(start == end != following)
 
 
 def _grant_patience(values: Values, start: Values, following: Values, epoch: int) -> None:

@@ -7,6 +7,7 @@ import dis
 import functools
 import importlib.metadata
 import inspect
+import itertools
 import sys
 from collections.abc import Iterator
 from types import CodeType, FrameType
@@ -14,6 +15,7 @@ from typing import Any
 
 LIBRARIES = {"paceline", "torch", "numpy", *sys.stdlib_module_names}
 LIBRARIES |= {"accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "keras", "tqdm"}
+LIBRARIES |= {"evaluate_modules", "datasets_modules"}  # Hugging Face imports downloaded metrics from its cache.
 """Packages that are never part of the script, wherever they are installed."""
 
 NOT_READS = {"LOAD_CONST", "LOAD_ATTR", "LOAD_METHOD", "LOAD_FAST_AND_CLEAR"}
@@ -80,14 +82,16 @@ class ScriptCode:
 
 
 def _loads(code: CodeType, name: str) -> bool:
-    for each in dis.get_instructions(code):
+    instructions = (each for each in dis.get_instructions(code) if each.opname not in ("PUSH_NULL", "EXTENDED_ARG"))
+    for each, following in itertools.pairwise(instructions):
         names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
         if isinstance(each.argval, CodeType):
             if name not in each.argval.co_varnames and _loads(each.argval, name):
                 return True
         elif "LOAD_" in each.opname and each.opname not in NOT_READS:
             loaded = names[1:] if each.opname.startswith("STORE_") else names  # STORE_FAST_LOAD_FAST does both.
-            if {name, "locals", "globals", "vars", "eval"}.intersection(loaded):
+            is_bare_vars = "vars" in loaded and "CALL" in following.opname  # `vars(args)` reads no other variable.
+            if is_bare_vars or {name, "locals", "globals", "eval"}.intersection(loaded):
                 return True
     return False
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import operator
+import weakref
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
@@ -58,6 +59,7 @@ class ScriptVariables:
         self.libraries = LibraryObjects(self._code, model, self._is_prepared)
         self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE, self.libraries)
         self._trained = {id(parameter) for parameter in model.parameters()}
+        self._weights = weakref.WeakValueDictionary(model.named_parameters())
         self._of_loader = {id(generator) for generator in _generators(loader)}
         self._sampled = sampler_state.arrays(loader)
         """A variable that names one of these is restored in place, so that the sampler sees its later changes."""
@@ -71,7 +73,7 @@ class ScriptVariables:
         """For each library's object with a `state_dict`, the one scope and name under which it is saved."""
         self._always_saved: set[tuple[str, str]] = set()
         """The variables that a replayed epoch would set, so that a checkpoint must be able to set them back."""
-        self._first_scores: Record = {}
+        self.first_scores: Record = {}
         """The simple values at the start of the loop. Unlike `_initial`, a resume removes none."""
 
     def _scopes(self, wanted: Iterable[str] = ()) -> dict[str, Values]:
@@ -88,7 +90,7 @@ class ScriptVariables:
         for scope, values in self._scopes().items():
             if scope not in self._initial:
                 _register_objects(values)
-                self._first_scores[scope] = {name: value for name, value in variables(values) if type(value) in SIMPLE}
+                self.first_scores[scope] = {name: value for name, value in variables(values) if type(value) in SIMPLE}
                 for name, thing in variables(values):
                     if self.libraries.stateful(thing) is not None:
                         self._homes.setdefault(id(thing), (scope, name))
@@ -179,7 +181,7 @@ class ScriptVariables:
         found: Record = {}
         for scope, values in self._score_scopes().items():
             first = self._initial.get(scope, {})
-            first = first | {name: _fingerprint(value) for name, value in self._first_scores.get(scope, {}).items()}
+            first = first | {name: _fingerprint(value) for name, value in self.first_scores.get(scope, {}).items()}
             for name, value in variables(values):
                 if not is_score(value):
                     continue
@@ -191,8 +193,8 @@ class ScriptVariables:
     def load_scores(self, record: Record) -> None:
         """Restore the result of `scores`. The numbers that it lacks get their initial values."""
         for scope, values in self._score_scopes().items():
-            for name, value in self._first_scores.get(scope, {}).items():
-                if type(values.get(name)) in NUMBERS:
+            for name, value in self.first_scores.get(scope, {}).items():
+                if is_score(values.get(name)):
                     values[name] = value
             for name, value in record.get(scope, {}).items():
                 if values.get(name) is None or is_score(values[name]):
@@ -201,7 +203,7 @@ class ScriptVariables:
         self._code.write_back()
 
     def _save_always(self, scope: str, name: str) -> None:
-        if name not in self._first_scores.get(scope, {}):  # Otherwise `load_state_dict` knows its initial value.
+        if name not in self.first_scores.get(scope, {}):  # Otherwise `load_state_dict` knows its initial value.
             self._always_saved.add((scope, name))
 
     def _score_scopes(self) -> dict[str, Values]:
@@ -240,10 +242,22 @@ class ScriptVariables:
             elif _is_trainable(thing):
                 if id(thing) not in self._trained:
                     yield "held", name, thing
-            elif _size(plain := _unwrap(thing), counts_bytes=not self.libraries.is_registered(thing)) <= MAX_ELEMENTS:
+            elif _size(plain := _unwrap(thing), counts_bytes=not self._may_be_large(thing)) <= MAX_ELEMENTS:
                 yield "unsaved" if isinstance(values, Items) else "plain", name, plain
             elif not self._nested.is_searched(thing) and (summary := _summary(thing)) is not None:
                 yield "unsaved", name, [summary]
+
+    def _may_be_large(self, thing: Any) -> bool:
+        """In a library's loop, a copy of the weights counts too: a replayed epoch would replace the best model."""
+        if self.libraries.is_registered(thing):
+            return True
+        if not self.roots or type(thing) not in DICTS:
+            return False
+        name = next((key for key in itertools.islice(thing, 10) if key in self._weights), None)
+        if name is None or type(thing[name]) is not Tensor or not is_storable(thing[name]):
+            return False
+        weight = self._weights[name]
+        return type(weight) is not nn.Parameter or weight.data_ptr() != thing[name].data_ptr()
 
     def _library_state(self, thing: Any) -> Any:
         """Return the `state_dict` of a library's object, if it has one that a checkpoint can store."""
