@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
 
 from paceline.errors import JobError
+from paceline.log import notice
 from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
 
@@ -88,6 +89,16 @@ def describe_devices(devices: Iterable[torch.device]) -> m.Devices | None:
         return None
     visible = tuple(device_id(torch.device(kind.type, index)) for index in range(torch.accelerator.device_count()))
     return m.Devices(kind.type, tuple(visible[index] for index in sorted(used)), visible)
+
+
+def warn_of_shared_device(places: Sequence[object], machine: int) -> None:
+    """Warn if an earlier machine has this one's accelerator. `places` identifies each machine's."""
+    first = places.index(places[machine])
+    if first != machine:
+        notice(
+            f"machines {first} and {machine} share one GPU, and so its speed and memory. If the host has several, give "
+            "each command its own with CUDA_VISIBLE_DEVICES, or use one command with --devices all"
+        )
 
 
 def misplaced_tensor_fix(error: BaseException, device: torch.device) -> str:

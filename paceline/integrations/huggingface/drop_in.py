@@ -15,6 +15,7 @@ from paceline.integrations import workers
 from paceline.integrations.huggingface import accelerator
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.trainer import DistributedTrainer, distributed
+from paceline.runtime.program import host_gpus
 from paceline.train.lockstep import Lockstep
 
 if TYPE_CHECKING:
@@ -38,6 +39,9 @@ class _DropInTrainer(Base):
             _is_for_trainer.reset(before)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
+        if self.args.device.type == "cuda":
+            job = self._lockstep.worker.job
+            host_gpus.warn_of_smaller_batch(self.args.per_device_train_batch_size, job.max_workers * job.parallel.fsdp)
         output = super().train(*args, **kwargs)
         if self._lockstep.worker.stopped:  # between two epochs
             self._lockstep.on_stopped()

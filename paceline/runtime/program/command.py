@@ -10,13 +10,18 @@ import sys
 import sysconfig
 from collections.abc import Sequence
 from importlib.metadata import entry_points
+from pathlib import Path
 
 from paceline.errors import ScriptError
+from paceline.log import notice
 from paceline.runtime.project.rules import printable
 from paceline.runtime.script.loading import parse
 
 PYTHON = re.compile(r"python[\d.]*")
 TRAIN_FUNCTION = re.compile(r".+\.py:[\w.]+")
+
+TOOL_MARKERS = "pipx_metadata.json", "uv-receipt.toml"
+"""pipx and `uv tool` leave these in the environment that they make for one command."""
 
 CALL_TRAIN_FUNCTION = "paceline.runtime.api.train_function"
 
@@ -49,6 +54,24 @@ def resolve(command: Sequence[str]) -> list[str]:
         fix = f"install it in {sys.prefix}, or give a script as `train.py`, or a module as `-m package.train`"
         raise ScriptError(f"there is no command {first!r} on this machine", fix)
     return [found, *rest]
+
+
+def warn_of_other_python(command: Sequence[str]) -> None:
+    """Warn if `resolve` takes paceline's interpreter, although the user's packages are probably elsewhere."""
+    if command[0] == sys.executable or resolve(command)[0] != sys.executable:
+        return
+    found = shutil.which(command[0] if PYTHON.fullmatch(command[0]) else "python3")
+    if found is None:
+        return
+    own = Path(sys.prefix).resolve()
+    theirs = Path(found).parent.parent.resolve()  # The file itself may link to an interpreter that both share.
+    active = [Path(os.environ[name]).resolve() for name in ("VIRTUAL_ENV", "CONDA_PREFIX") if name in os.environ]
+    is_tool = any((own / name).exists() for name in TOOL_MARKERS)
+    if theirs != own and (is_tool or theirs in active):
+        notice(
+            f"the program runs with paceline's Python, {sys.executable}, and not with {found}. To use the packages of "
+            f"that one, install paceline there, and start it as `{found} -m paceline`"
+        )
 
 
 def names_python_program(command: Sequence[str]) -> bool:

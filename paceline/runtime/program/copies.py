@@ -22,13 +22,13 @@ from paceline.config.cpu_count import cores
 from paceline.errors import Interrupted, PacelineError, ScriptError, StopRequested, TrainError
 from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, SignalAll
 from paceline.runtime.process.interpreter import THREADS, hash_seed_variables, path_variables
-from paceline.runtime.program import channel, command, standby
+from paceline.runtime.program import channel, command, host_gpus, standby
 from paceline.runtime.program.channel import Assignment, Channel
 
 logger = logging.getLogger(__name__)
 
 SITE = Path(__file__).absolute().with_name("site")
-GPUS = "CUDA_VISIBLE_DEVICES"
+GPUS = host_gpus.VISIBLE
 KILL_S = 10.0
 
 
@@ -135,6 +135,7 @@ class Copies:
         self._unstarted = list(range(1, count))
         self._signal = 0
         self._script = standby.script_of(command.resolve(self._job.command))
+        command.warn_of_other_python(self._job.command)
         self._start(0)
 
     @property
@@ -242,6 +243,7 @@ class Copies:
         environment |= {
             "PYTHONUNBUFFERED": "1",
             channel.SEED: str(job.seed),
+            host_gpus.PLAIN_COUNT: str(host_gpus.count_visible() if assignment.is_writer else 0),
             GPUS: gpus_of(assignment.index, processes),
         }
         if job.threads or (self._count > 1 and THREADS[0] not in environment):
