@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -34,7 +35,7 @@ def walk(tree: Any, *, by_key: bool = False, enters_objects: bool = False, depth
         depth: The number of levels to enter, or -1 for all.
     """
     items: Iterable[Any]
-    if isinstance(tree, Tensor | int | float | str | type) or not depth:
+    if isinstance(tree, Tensor | int | float | str | type | ModuleType) or not depth:
         yield tree
         return
     if isinstance(tree, tuple | list):

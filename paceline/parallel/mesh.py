@@ -24,6 +24,13 @@ Result = TypeVar("Result")
 CONTROL_TIMEOUT_S = 30 * 86_400.0
 """Followers wait for as long as their leader waits for other workers. The runtime detects failed ranks separately."""
 
+OVERFLOW_CHECK = "the check for overflowed gradients"
+
+SAME_PRECISION = (
+    "use the same precision and the same GradScaler calls everywhere. A script that picks fp16 on an older GPU and "
+    "bf16 on a newer one must use fp16 on both"
+)
+
 SAME_CALLS = (
     "all processes that share a model must take the same branches: do not branch on the time, the device, or a file or "
     "batch that only one has, and do not catch an exception that only one of them raises"
@@ -197,4 +204,4 @@ def diverged_error(calls: dict[int, str], lines: dict[int, str] | None = None, n
     first, second = sorted(calls)
     one, other = (at_line(repr(calls[each]), (lines or {}).get(each, "")) for each in (first, second))
     what = f"the {noun}s have diverged: {noun} {first} is at {one}, and {noun} {second} at {other}"
-    return ScriptError(what, SAME_CALLS)
+    return ScriptError(what, SAME_PRECISION if any(OVERFLOW_CHECK in each for each in (one, other)) else SAME_CALLS)

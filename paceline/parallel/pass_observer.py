@@ -68,6 +68,9 @@ class PassObserver(TorchFunctionMode):
         return [Term(each.mean.clone(), float(each.size), each.factor) for each in self.terms(value)]
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # The bookkeeping would break the graph of a compiled function, so its calls and its means stay unseen.
+        if torch.compiler.is_compiling() and not _must_be_seen(func, kwargs or {}):
+            return func(*args, **(kwargs or {}))
         self.calls[getattr(func, "__self__", func)] += 1  # A property's getter is a new object each time.
         operands = [self.terms(each) for each in args[:2]] if self._known else [[], []]
         result = func(*args, **(kwargs := kwargs or {}))
@@ -79,7 +82,7 @@ class PassObserver(TorchFunctionMode):
             self.backward_coupling = "an embedding scales its gradient by the frequencies in the batch"
         elif func is torch._pad_packed_sequence:
             self.reads.append(result[0].numel() // len(result[1]))
-        if type(result) is not Tensor or result.ndim or not args:
+        if type(result) is not Tensor or result.ndim or not args or torch._C._are_functorch_transforms_active():
             return result
         if any(operands):
             terms = _combined(func, args, operands) if not kwargs or func in CASTS else []
@@ -106,6 +109,12 @@ class PassObserver(TorchFunctionMode):
             return count
         is_weighted = kwargs.get("weight") is not None and func in (functional.mse_loss, functional.l1_loss)
         return args[0].numel() if (func in ELEMENT_MEANS or func in CLASS_LOSSES) and not is_weighted else None
+
+
+def _must_be_seen(func: Any, kwargs: dict[str, Any]) -> bool:
+    """Return whether a call may couple the rows, or steer the code."""
+    names = "register_hook", "__bool__", "_pad_packed_sequence"
+    return getattr(func, "__name__", "") in names or bool(kwargs.get("scale_grad_by_freq"))
 
 
 def _combined(func: Any, args: Any, operands: list[list[Term]]) -> list[Term]:

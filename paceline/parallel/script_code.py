@@ -17,6 +17,9 @@ from torch import Tensor
 NEVER_ENTERED = frozenset({"torch", "paceline", *sys.stdlib_module_names}) - {"__main__"}
 """The packages whose objects hold no state of the script."""
 
+KERNEL_LIBRARIES = frozenset({"triton", "liger_kernel"})
+"""They are often built from source. Their variables are caches that a first pass fills, and no trial may empty."""
+
 _SHARED_WITH_THREADS = frozenset({"_thread", "threading", "queue", "multiprocessing", "concurrent"})
 
 
@@ -64,5 +67,7 @@ def package_of(module: object) -> str:
 @functools.cache
 def is_script(module: str) -> bool:
     """Return whether a Python module is the user's own, rather than installed."""
+    if package_of(module) in KERNEL_LIBRARIES:
+        return False
     folders = (getattr(sys.modules.get(module), "__file__", None) or "").split(os.sep)
     return package_of(module) not in NEVER_ENTERED and {"site-packages", "dist-packages"}.isdisjoint(folders)

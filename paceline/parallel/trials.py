@@ -243,7 +243,7 @@ class _TensorStates(TorchDispatchMode):
 
 def written_tensors(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor]:
     """Return the arguments that an operator changes in place."""
-    schema = func._schema.arguments
+    schema = func._schema.arguments if hasattr(func, "_schema") else []  # A higher-order operator has none.
     given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
     return trees.tensors([given.get(each.name) for each in schema if each.is_write])
 

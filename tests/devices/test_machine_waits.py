@@ -1,8 +1,12 @@
 """The number of times that a machine waits for its device does not grow with the layers."""
 
+from unittest import mock
+
 import torch
 from torch import nn
 
+from paceline.parallel.sharing.gradients import SharedGradients
+from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.snapshots import Snapshot
 from tests.devices import fake_device
 from tests.devices.fake_device import counting
@@ -17,3 +21,11 @@ def test_comparing_a_snapshot_waits_once() -> None:
     model[7].running_var.data.fill_(torch.nan)
     assert not snapshot.is_current
     assert list(snapshot.effects()[1]) == ["7.running_var"]
+
+
+def test_queued_kernels_count_as_time_in_the_model() -> None:
+    channel = mock.Mock(LinkChannel, mesh=mock.Mock(device=fake_device.install(), waited_s=0.0))
+    gradients = SharedGradients(mock.Mock(), channel, mock.Mock())
+    with gradients.timed():
+        fake_device.queue_work(0.2)
+    assert gradients.model_s > 0.19

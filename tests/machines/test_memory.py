@@ -10,10 +10,11 @@ from torch import nn
 import paceline
 from paceline.errors import ModelError, TrainError, WayTooLarge
 from paceline.parallel.automatic import measurement, memory_limits, memory_watch, prediction
-from paceline.parallel.automatic.allocations import Allocations, SavedTensors
+from paceline.parallel.automatic.allocations import Allocations
 from paceline.parallel.automatic.measurement import step_copies
 from paceline.parallel.automatic.ways import Peaks, Size, Way
 from paceline.parallel.out_of_memory import missing_bytes
+from paceline.parallel.sharing.saved_tensors import SavedTensors
 from tests.machines import memory_script, pool
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import GB, MB, profile
@@ -25,8 +26,9 @@ CPU = torch.device("cpu")
 def test_a_copy_of_a_weight_does_not_grow_with_the_rows():
     weight, rows = torch.ones(100, 10, dtype=torch.int8), torch.ones(2, 100, requires_grad=True)
     (allocations := Allocations(CPU, rows=2)).add_rows(rows)
-    with allocations, (saved := SavedTensors()):
-        output = (rows @ weight.float()).add(1).add(1).exp()
+    saved = SavedTensors()
+    with allocations:
+        output = saved.record(lambda: (rows @ weight.float()).add(1).add(1).exp())
     assert allocations.peak(8) == Size(4000, 2 * 40)
     assert allocations.size(saved.tensors(), with_inputs=True) == Size(4000, output[0].nbytes)
 

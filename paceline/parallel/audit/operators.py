@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from paceline.model import trees
+from paceline.parallel import kernels
 from paceline.parallel.model_state import is_plain
 from paceline.parallel.sharing.constant_draws import ConstantDraws
 
@@ -34,8 +35,6 @@ class Operators(ConstantDraws):
         epsilon: That of the coarsest floating-point type among the results.
     """
 
-    supports_higher_order_operators = True
-
     def __init__(self, has_room: Callable[[], bool], rounds_otherwise: bool) -> None:
         super().__init__()
         self.epsilon = 0.0
@@ -44,7 +43,7 @@ class Operators(ConstantDraws):
         self._allocated_bytes = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if not hasattr(func, "overloadpacket"):  # A higher-order operator, such as flex attention, has no schema.
+        if kernels.is_higher_order(func):
             return func(*args, **(kwargs or {}))
         result, _ = self.call(func, args, kwargs or {})
         if func.is_view:

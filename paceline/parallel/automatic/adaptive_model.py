@@ -152,7 +152,7 @@ class AdaptiveModel(WayRunner):
         """Add what the job and the library say about a step."""
         profile.size = size_of(work.batch)
         can_wait = self._shared.gradients.can_wait
-        profile.can_recompute = bool(self.arrangement.recomputable) and not profile.is_outline
+        profile.can_recompute &= bool(self.arrangement.recomputable) and not profile.is_outline
         profile.activation_scale = INT8_SCALE if self._job.codec == "int8" else 1.0
         profile.sum_codec = self._job.sum_codec
         profile.sum_shares = sum_shares(self._shared.model, self._job.sum_codec)

@@ -116,29 +116,3 @@ def has_storage(tensor: Tensor) -> bool:
     """Return whether a tensor has one block of memory, and does not only wrap other tensors."""
     is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
     return tensor.layout is torch.strided and not (is_wrapper or tensor.is_nested) and torch._C._has_storage(tensor)
-
-
-class _Saved:
-    def __init__(self, tensor: Tensor) -> None:
-        self.tensor = tensor
-
-
-class SavedTensors(torch.autograd.graph.saved_tensors_hooks):
-    """Knows the tensors that autograd has saved in its block, and has not freed yet."""
-
-    def __init__(self) -> None:
-        self._saved = saved = weakref.WeakSet[_Saved]()
-
-        def pack(tensor: Tensor) -> _Saved:
-            saved.add(packed := _Saved(tensor.detach()))
-            return packed
-
-        super().__init__(pack, lambda packed: packed.tensor)
-
-    def tensors(self) -> list[Tensor]:
-        return [each.tensor for each in self._saved]
-
-    def free(self) -> None:
-        """Drop them, even if something like a key-value cache still holds their graph."""
-        for each in list(self._saved):
-            del each.tensor

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +27,7 @@ from paceline.parallel.automatic.timed_pass import TimedPass
 from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.out_of_memory import REMEDIES, is_out_of_memory
-from paceline.parallel.sharing import comparison, randomness
+from paceline.parallel.sharing import comparison, randomness, saved_tensors
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, trial_optimizer
@@ -126,6 +127,7 @@ class Profiler:
         self._optimizers = optimizers
         self._max_rows = math.inf
         self._links: list[list[Link]] = []
+        self._do_blocks_accept_hooks = False
 
     def outline(self, work: Workload) -> Profile:
         """Return a profile from the weights' sizes and the links, without running the model. Every pass counts 1 s."""
@@ -281,7 +283,8 @@ class Profiler:
             if attempt[0] > self._max_rows:
                 continue
             try:
-                return self._pass(work, *attempt, skips_from, counts_bytes=True, is_timed=False)
+                run = functools.partial(self._pass, work, *attempt, skips_from, counts_bytes=True, is_timed=False)
+                return saved_tensors.repeat_if_refused(run)
             except PacelineError:
                 raise
             except Exception as error:  # The last attempt is the script's own call, and shows its error.
@@ -310,7 +313,11 @@ class Profiler:
             self._interceptor.routed_to(trial),
             torch.enable_grad(),
         ):
-            trial.run(work, _part(work, batched, rows))
+            has_hooks = counts_bytes and not saved_tensors.are_hooks_refused()
+            try:
+                trial.run(work, _part(work, batched, rows))
+            finally:  # A fused loss refuses them only after the last block.
+                self._do_blocks_accept_hooks |= has_hooks and set(trial.units).issuperset(self._placement.blocks)
         trial.changes.built.clear()  # They may hold a graph.
         return trial
 
@@ -331,6 +338,7 @@ class Profiler:
         profile = Profile(rows, [], layers, outer, len(placement.blocks) if is_complete else 0, work.is_loss)
         profile.called_share = called / (profile.total("held_bytes") or 1) or 1.0
         profile.is_random = sized.has_drawn
+        profile.can_recompute = self._do_blocks_accept_hooks or not saved_tensors.are_hooks_refused()
         profile.loss_input_bytes = sized.loss_input_bytes
         profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
         if problem := _need_for_whole_batch(placement.model, sized, rows):

@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from paceline.model import trees
-from paceline.parallel.automatic.allocations import Allocations, SavedTensors, has_storage
+from paceline.parallel.automatic.allocations import Allocations, has_storage
 from paceline.parallel.automatic.ways import Layer, Peaks
 from paceline.parallel.pipeline.weight_gradients import ROWS, packed_bytes
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.interception import Invocation
 from paceline.parallel.sharing.micro_batches import Workload, count_rows
 from paceline.parallel.sharing.placement import Placement, Unit
+from paceline.parallel.sharing.saved_tensors import SavedTensors
 from paceline.parallel.trials import Changes, read_clock
 
 MIN_GROWTH_S, MAX_GROWTH = 0.025, 0.9
@@ -183,8 +184,8 @@ class TimedPass:
         recording = allocations if self._counts_bytes else contextlib.nullcontext()
         has_backward, saved = self.has_backward and is_sampled, SavedTensors()
         began_s, kernel_s = read_clock(self._device), [_kernel_s()]
-        with recording, saved if self._counts_bytes or not has_backward else contextlib.nullcontext():
-            output = compute()
+        with recording:
+            output = saved.record(compute) if self._counts_bytes or not has_backward else compute()
         forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
         allocations.add_rows(output)
         kept, allocated = (allocations.size(saved.tensors(), with_inputs) for with_inputs in (True, False))

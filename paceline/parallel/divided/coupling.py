@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import logging
 from collections.abc import Collection
-from typing import Any
 
 import torch
 from torch import nn
@@ -13,7 +12,7 @@ from torch import nn
 from paceline.model import batch_norm, trees
 from paceline.parallel.divided.mixing import RowTracker
 from paceline.parallel.pass_observer import PassObserver
-from paceline.parallel.sharing import huggingface
+from paceline.parallel.sharing import huggingface, saved_tensors
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.trials import Baseline, trial_pass, undone
 
@@ -28,7 +27,9 @@ def find_coupling(model: nn.Module, work: Workload, device: torch.device, blocks
     errors = []
     for batched in batched_choices(work.batch):  # An input may have the batch's length by chance.
         try:
-            return _follow_rows(model, work, batched, device, blocks)
+            return saved_tensors.repeat_if_refused(
+                functools.partial(_follow_rows, model, work, batched, device, blocks)
+            )
         except Exception as error:
             logger.debug("a trial for couplings between rows failed", exc_info=True)
             errors.append(f"{type(error).__name__}: {error}".partition("\n")[0])
@@ -54,7 +55,7 @@ def _run(model: nn.Module, work: Workload, batched: list[int], size: int, tracke
     batch = trees.map_tensors(lambda each: each.detach().clone(), take_rows(work.batch, batched, slice(0, size)))
     inputs = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched]
     with (
-        keeping_no_activations(),
+        saved_tensors.keeping_no_activations(),
         batch_norm.replaced(batch_norm.training_layers(model), lambda values, *_: values.clone()),
         tracker.watching(model, not work.is_loss, inputs),
         PassObserver() as observer,
@@ -63,8 +64,3 @@ def _run(model: nn.Module, work: Workload, batched: list[int], size: int, tracke
     if tracker.mixed_block and not observer.backward_coupling:
         return f"the forward pass combines the rows of the batch{tracker.mixed_block}"
     return observer.backward_coupling
-
-
-def keeping_no_activations() -> contextlib.AbstractContextManager[Any]:
-    """Build a graph that cannot be differentiated, and needs no memory."""
-    return torch.autograd.graph.saved_tensors_hooks(lambda saved: saved.device, lambda at: torch.empty(0, device=at))

@@ -19,12 +19,11 @@ from paceline.parallel.divided import draws, passes, rows, submodules
 from paceline.parallel.divided.audits import Audits
 from paceline.parallel.divided.bodies import Bodies, Body
 from paceline.parallel.divided.cost import DivisionCost, Tally
-from paceline.parallel.divided.coupling import keeping_no_activations
 from paceline.parallel.divided.division import UNDIVIDED, Division
 from paceline.parallel.divided.site import Site
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
-from paceline.parallel.sharing import checkpoints, micro_batches, randomness
+from paceline.parallel.sharing import checkpoints, micro_batches, randomness, saved_tensors
 from paceline.parallel.sharing.deliveries import NOTICE_BYTES
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
@@ -123,19 +122,8 @@ class DividedBatch(WayRunner):
     def _survey(self, site: Site, reason: str) -> DivisionCost | None:
         """Divide the submodules in a trial pass. Return None if there are none to divide."""
         shares, self.shares, self._is_survey = self.shares, [1] * self._mesh.size, True
-        module, work, cost = site.module, site.work, None
         try:
-            with (
-                self._shared.gradients.paused(),
-                undone(module, work.function),
-                trial_pass(module, self._mesh.device),
-                torch.set_grad_enabled(site.has_gradients),
-                keeping_no_activations(),
-            ):
-                batch = trees.map_tensors(Tensor.clone, rows.for_trial(work.batch))
-                with self._dividing_inside(site, reason) as tally:
-                    work.function(batch)
-                cost = tally.cost() if tally.bodies else None
+            cost = saved_tensors.repeat_if_refused(lambda: self._survey_pass(site, reason))
         except PacelineError:
             raise
         except Exception:  # The script's own call will show it.
@@ -145,6 +133,19 @@ class DividedBatch(WayRunner):
             self.shares, self._is_survey = shares, False
         found: DivisionCost | None = self._mesh.broadcast(cost, name="a division's cost", kind=DivisionCost | None)
         return found
+
+    def _survey_pass(self, site: Site, reason: str) -> DivisionCost | None:
+        with (
+            self._shared.gradients.paused(),
+            undone(site.module, site.work.function),
+            trial_pass(site.module, self._mesh.device),
+            torch.set_grad_enabled(site.has_gradients),
+            saved_tensors.keeping_no_activations(),
+        ):
+            batch = trees.map_tensors(Tensor.clone, rows.for_trial(site.work.batch))
+            with self._dividing_inside(site, reason) as tally:
+                site.work.function(batch)
+            return tally.cost() if tally.bodies else None
 
     # The script's calls -----------------------------------------------------------------------------------------------
 

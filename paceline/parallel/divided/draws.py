@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from paceline.errors import ModelError
 from paceline.model import batch_norm
 from paceline.model.random_states import torch_preserved
+from paceline.parallel import kernels
 from paceline.parallel.divided import rows
 from paceline.parallel.sharing import randomness
 from paceline.parallel.sharing.constant_draws import CONTINUOUS_DRAWS
@@ -48,7 +48,7 @@ def as_divided(
     return _Draws(recordings)
 
 
-class _Draws(TorchDispatchMode):
+class _Draws(kernels.OperatorMode):
     """Records random tensors, or replaces them by the joined ones of `recordings`."""
 
     def __init__(self, recordings: Sequence[list[Tensor]] | None) -> None:
@@ -57,10 +57,12 @@ class _Draws(TorchDispatchMode):
         self._parts = None if recordings is None else zip(*recordings, strict=False)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result, name = func(*args, **(kwargs := kwargs or {})), func.overloadpacket.__name__.rstrip("_")
-        given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
-        if torch.Tag.nondeterministic_seeded not in func.tags:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        if kernels.is_higher_order(func) or torch.Tag.nondeterministic_seeded not in func.tags:
             return result
+        name = kernels.operator_name(func)
+        given = kernels.named_arguments(func, args, kwargs)
         if name == "native_dropout":
             self._exchange(mask := result[1])
             return args[0] * mask / ((1 - given["p"]) or 1), mask

@@ -11,6 +11,7 @@ import contextlib
 import enum
 import math
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -19,10 +20,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.model import trees
+from paceline.parallel import kernels
 from paceline.parallel.blocks import all_modules
 from paceline.parallel.model_state import is_plain
 from paceline.parallel.script_code import is_script_class
@@ -64,7 +65,7 @@ class _Shapes(NamedTuple):
     """For each input that is a constant, the dimensions that may be the rows, and along which its values differ."""
 
 
-class RowTracker(TorchDispatchMode):
+class RowTracker(kernels.OperatorMode):
     """Watches one pass. Use it through `watching`.
 
     Args:
@@ -101,6 +102,11 @@ class RowTracker(TorchDispatchMode):
         """The storages of this pass's casts. Autocast gives those of weights a graph, even without gradients."""
         self._stack: list[nn.Module | None] = []
         self._function: object = None
+        self._unfilled = WeakIdKeyDictionary()
+        """The storages that the pass has allocated, and that no kernel has received."""
+        self._kernel_results: list[weakref.ref[torch.UntypedStorage]] = []
+        self._kernel_level = Level.NONE
+        """The highest among the tensors whose addresses were taken since the last computing operator."""
 
     @contextlib.contextmanager
     def watching(self, model: nn.Module, is_called: bool, inputs: Iterable[Any]) -> Iterator[None]:
@@ -132,7 +138,8 @@ class RowTracker(TorchDispatchMode):
                 module._forward_hooks_always_called.pop(key, None)
 
     def level(self, tensor: Any) -> Level:
-        levels = self._levels.get(tensor.untyped_storage()) if is_plain(tensor) else None
+        has_storage = is_plain(tensor) and torch._C._has_storage(tensor)  # The wrappers of torch.func have none.
+        levels = self._levels.get(tensor.untyped_storage()) if has_storage else None
         return Level.NONE if levels is None else Level(max(levels.get(None, 0), levels.get(_view(tensor), 0)))
 
     def _label(self, tensor: Any, level: Level, is_view: bool) -> None:
@@ -167,10 +174,34 @@ class RowTracker(TorchDispatchMode):
             self.has_read |= name in ARRAY_READS
             self.has_counted |= level == Level.SELECTED and name in SIZE_READS
 
+    def on_address(self, tensor: Tensor) -> None:
+        """Give a kernel's results the level of its inputs. Only the values show whether it mixes rows itself."""
+        self._kernel_level = max(self._kernel_level, self.level(tensor))
+        if is_plain(tensor) and self._unfilled.pop(tensor.untyped_storage(), False):
+            self._kernel_results.append(weakref.ref(tensor.untyped_storage()))
+        for reference in self._kernel_results:
+            if (storage := reference()) is not None:
+                self._levels.setdefault(storage, {})[None] = self._kernel_level
+
+    def _follow_kernels(self, name: str, args: Any, result: Any) -> None:
+        if not (kernels.is_allocation(name) and is_plain(result)):
+            self._kernel_results = []
+            self._kernel_level = Level.NONE
+            return
+        self._unfilled[result.untyped_storage()] = True
+        if name == "empty_like" and kernels.is_in_custom_function():  # A C++ extension may fill it unseen.
+            self._label(result, self.level(args[0]), is_view=False)
+
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, func.overloadpacket.__name__.rstrip("_")
+        kwargs = kwargs or {}
+        if kernels.is_storage_operation(func, args):
+            return func(*args, **kwargs)
+        name = kernels.operator_name(func)
+        is_view = getattr(func, "is_view", False)
         inputs = [] if name.endswith("_like") or name.startswith("new_") else trees.tensors((args, kwargs))
         levels, result = list(map(self.level, inputs)), func(*args, **kwargs)
+        if not is_view:
+            self._follow_kernels(name, args, result)
         self.has_outside_graph |= any(_has_graph(each) and not self._is_own_cast(each) for each in inputs)
         if name == "_to_copy" and is_plain(result):
             self._casts[result.untyped_storage()] = True
@@ -189,7 +220,7 @@ class RowTracker(TorchDispatchMode):
             self.own_bytes = max(self.own_bytes, *sizes, 0)
         if name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
             self.has_read |= not (levels[0] == Level.EXTREME and isinstance(result, bool))
-        given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
+        given = kernels.named_arguments(func, args, kwargs)
         moves_rows = larger is not None and self._is_script and self._moves_rows(name, given, levels, own, larger)
         uses_positions = larger is not None and self._is_script and self._uses_positions(name, inputs, larger)
         for index, output in enumerate(outputs):
@@ -200,7 +231,7 @@ class RowTracker(TorchDispatchMode):
                 level = Level.MIXED
             if (level := Level.MIXED if moves_rows else level) == Level.MIXED and max(levels) < Level.MIXED:
                 self.culprit = self.culprit or name.removeprefix("_")
-            self._label(output, level, func.is_view and not any(output is each for each in written))
+            self._label(output, level, is_view and not any(output is each for each in written))
         return result
 
     def _is_own_cast(self, tensor: Tensor) -> bool:

@@ -29,6 +29,7 @@ from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
 from paceline.parallel.sharing import huggingface, micro_batches, randomness
+from paceline.parallel.sharing.dataflow import fused_use_error
 from paceline.parallel.sharing.interception import Invocation
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.messages import Channel, LinkChannel
@@ -452,16 +453,25 @@ class Pipeline(WayRunner):
         return self._plans[key][count > 1]
 
     def _probe_call(self, work: Workload) -> Plan:
-        """Probe a new kind of call. If it fails with medium layers on one rank, replicate those, and probe again."""
+        """Probe a new kind of call. If it fails with some layers on one rank, replicate those, and probe again."""
         try:
             return self._probe.plan(work)
-        except ModelError:
-            if not (self._placement.medium_layers and torch.is_grad_enabled()):
+        except ModelError as error:
+            layers = self._fused_layers(error) or self._placement.medium_layers
+            if not (layers and torch.is_grad_enabled()):
                 raise
         self.shared.gradients.settle()
-        self.shared.moves.move(self._placement.replicate_medium_layers)
+        self.shared.moves.move(functools.partial(self._placement.replicate, layers))
         self._plans.clear()
-        return self._probe.plan(work)
+        return self._probe_call(work)
+
+    def _fused_layers(self, error: ModelError) -> list[nn.Module]:
+        """Return the layers whose weight a fused loss has read on machines. The ranks share only an error's text."""
+        if isinstance(self._channel, LinkChannel):
+            for name, weight in self._placement.parameters(replicated=False).items():
+                if error.what == fused_use_error(name).what:
+                    return self._placement.outer_layers_with(weight)
+        return []
 
     def _may_defer(self, weight: Tensor) -> bool:
         return weight in self._owned and len(weight._backward_hooks or ()) == 1

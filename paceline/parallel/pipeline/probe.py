@@ -245,7 +245,11 @@ class _Trial:
         flow.collected.append(frozenset(huggingface.collected_outputs()))
         self._owner = self._owner if unit.rank is None else unit.rank
         if self._owner == self._channel.rank or self.borrow is not None:
-            with self._with_weights(unit), flow.inside_unit(), huggingface.without_recording(unit.module):
+            with (
+                self._with_weights(unit),
+                flow.inside_unit((invocation.args, invocation.kwargs)),
+                huggingface.without_recording(unit.module),
+            ):
                 computed = invocation.compute()
                 encode(computed, [])  # An unsupported output must fail before the other ranks wait for it.
                 output = trees.map_tensors(Tensor.clone, computed)

@@ -21,7 +21,7 @@ from paceline.model import trees
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.link_stages import StageQueue
 from paceline.parallel.pipeline.plan import Plan
-from paceline.parallel.sharing import randomness
+from paceline.parallel.sharing import randomness, saved_tensors
 from paceline.parallel.sharing.dataflow import END
 from paceline.parallel.sharing.interception import Interceptor, Invocation
 from paceline.parallel.sharing.memory import (
@@ -30,7 +30,6 @@ from paceline.parallel.sharing.memory import (
     Room,
     describe_machines,
     overflow_bytes,
-    saved_bytes,
 )
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.micro_batches import Workload, take_rows
@@ -228,9 +227,12 @@ class Balancer:
         outputs: list[int] = []
 
         def counted(invocation: Invocation) -> Any:
-            with torch.enable_grad(), saved_bytes(invocation.unit.module.parameters()) as saved:
-                output = trees.map_tensors(Tensor.detach, invocation.compute())
-            kept[invocation.unit.name] += saved[0]
+            with torch.enable_grad():
+                output, nbytes = saved_tensors.count_saved_bytes(
+                    invocation.compute, invocation.unit.module.parameters()
+                )
+            output = trees.map_tensors(Tensor.detach, output)
+            kept[invocation.unit.name] += nbytes
             outputs.append(sum(each.nbytes for each in trees.tensors(plan.calls[len(outputs)].prune(output, END))))
             return output
 

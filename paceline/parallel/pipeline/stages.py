@@ -19,6 +19,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.random_states import seed_python
+from paceline.parallel import kernels
 from paceline.parallel.pipeline.plan import Call, Plan, StageFinished
 from paceline.parallel.pipeline.probe import changed_path_error
 from paceline.parallel.pipeline.schedule import Order, Task, build_schedule
@@ -197,7 +198,7 @@ class Replay:
             raise StageFinished
         if index == len(self._calls) or self._calls[index].unit is not invocation.unit:
             raise changed_path_error()
-        if not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled():
+        if kernels.is_in_custom_function():
             what = f"{invocation.unit.name} runs inside a reentrant checkpoint or another autograd.Function"
             raise ModelError(
                 f"{what}, which a pipeline cannot divide", f"pass use_reentrant=False, or {CHECKPOINT_FIX}"

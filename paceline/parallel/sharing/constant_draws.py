@@ -7,7 +7,8 @@ from typing import Any, Self
 
 import torch
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from paceline.parallel import kernels
 
 CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
 
@@ -17,7 +18,7 @@ DRAW = 0.75
 """The value of a continuous random number."""
 
 
-class ConstantDraws(TorchDispatchMode):
+class ConstantDraws(kernels.OperatorMode):
     """The base of a dispatch mode that runs each operator through `call`. Dropout then keeps every element.
 
     Attributes:
@@ -43,7 +44,9 @@ class ConstantDraws(TorchDispatchMode):
 
     def call(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], scalar: float = DRAW) -> tuple[Any, bool]:
         """Return a repeatable result of an operator, and whether it is random. A single draw becomes `scalar`."""
-        name = func.overloadpacket.__name__.rstrip("_")
+        if kernels.is_higher_order(func):
+            return func(*args, **kwargs), False
+        name = kernels.operator_name(func)
         is_seeded = torch.Tag.nondeterministic_seeded in func.tags
         if not (is_seeded or "attention" in name):  # The backward pass of attention repeats its dropout.
             return func(*args, **kwargs), False

@@ -239,6 +239,12 @@ def walk_graph(pending: list[Any]) -> Iterator[Any]:
             yield node
 
 
+def saved_slots(roots: list[Any], first_node: int) -> list[Any]:
+    """Return autograd's records of saved tensors, in the nodes from a value of `count_nodes` on."""
+    nodes = [node for node in walk_graph(roots) if node._sequence_nr() >= first_node]
+    return [saved for node in nodes for _, saved in _saved_tensors(node)]
+
+
 def _saved_tensors(node: Any) -> Iterator[tuple[str, Any]]:
     kind: Any = type(node)
     for name in _saved_names(kind):

@@ -435,11 +435,13 @@ class SharedGradients(Backlog):
             return
         mesh = self._channel.mesh
         self.is_timed = True
-        began_s = time.perf_counter()
+        began_s = read_clock(mesh.device)
         waited_s = mesh.waited_s
         try:
             with scope:
                 yield
+            # The block's queued kernels would count towards whatever next waits for them, such as the gradient sum.
+            read_clock(mesh.device)
         finally:
             self.is_timed = False
             self.model_s += time.perf_counter() - began_s - (mesh.waited_s - waited_s)

@@ -7,13 +7,12 @@ measure the rest, in `automatic/allocations.py`.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
@@ -222,22 +221,6 @@ def describe_machines(
             facts.append("reached directly" if mesh.links.is_direct(rank) else "reached through the serving machine")
         lines.append(f"machine {rank}: {', '.join(facts)}")
     return lines if mesh.is_leader else []
-
-
-@contextlib.contextmanager
-def saved_bytes(weights: Iterable[Tensor]) -> Iterator[list[int]]:
-    """Afterwards, the list has one item: the bytes that autograd has saved in this block, apart from `weights`."""
-    saved: dict[int, Tensor] = {}
-    addresses, total = {each.untyped_storage().data_ptr() for each in weights}, [0]
-
-    def pack(tensor: Tensor) -> Tensor:
-        if type(tensor) is Tensor and tensor.layout is torch.strided:
-            saved[tensor.untyped_storage().data_ptr()] = tensor.detach()
-        return tensor.detach()
-
-    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-        yield total
-    total[0] = sum(each.untyped_storage().nbytes() for address, each in saved.items() if address not in addresses)
 
 
 def trial_optimizer(optimizer: Optimizer, weights: Sequence[Tensor]) -> functools.partial[Any] | None:

@@ -54,7 +54,7 @@ class Placement:
 
     Args:
         spares: Receives the parameters of other ranks while `keeps_spares` is set.
-        owns_medium_layers: Whether to make units of smaller layers too, until `replicate_medium_layers`.
+        owns_medium_layers: Whether to make units of smaller layers too, until they are given to `replicate`.
 
     Attributes:
         stage_ranks: The ranks to which the stages go in turn.
@@ -108,10 +108,16 @@ class Placement:
         placed = [(index, unit) for index, unit in enumerate(self.blocks) if unit.rank is not None]
         return ranks | {unit: stages[bisect_right(cuts, index) % len(stages)] for index, unit in placed}
 
-    def replicate_medium_layers(self) -> None:
+    def outer_layers_with(self, weight: Tensor) -> list[nn.Module]:
+        """Return the units outside the blocks that have this weight. A tied one belongs to two."""
+        layers = [layer for layer, unit in self.units.items() if unit not in self.blocks]
+        return [layer for layer in layers if any(each is weight for each in layer.parameters())]
+
+    def replicate(self, layers: Sequence[nn.Module]) -> None:
         """Let all ranks hold these layers, because the model needs that. This moves no tensors."""
-        while self.medium_layers:
-            self.units.pop(self.medium_layers.pop()).is_dissolved = True
+        for layer in layers:
+            self.units.pop(layer).is_dissolved = True
+        self.medium_layers = [each for each in self.medium_layers if each not in layers]
         self._named_owners = self._name_owners()
 
     def owner(self, name: str) -> Unit | None:

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -17,7 +18,7 @@ from paceline.log import notice
 from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.parallel.automatic.repeated_work import RepeatedWork
 from paceline.parallel.forward_wrapper import remove_wrappers
-from paceline.parallel.mesh import RankMesh
+from paceline.parallel.mesh import OVERFLOW_CHECK, RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.worker import SplitExchange
@@ -29,7 +30,7 @@ from paceline.split_worker.machines.group import MachineRefused
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import BatchSource, FsdpSlice
 from paceline.train.data.loader_state import END
-from paceline.train.device import describe_devices
+from paceline.train.device import describe_devices, warn_of_shared_device
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
@@ -112,6 +113,8 @@ class SplitPreparation(Preparation):
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.buffer_check.averaging
         exchange.attach(split)
+        if split.memory is not None and self._mesh.device.type != "cpu":
+            warn_of_shared_device(split.memory.places, self._mesh.rank)
         if split.shared is not None:
             split.shared.steps = lambda: stepper.count
             cleanup.enter_context(backward_passes.surrounding(split.shared.script_backward))
@@ -133,7 +136,10 @@ class SplitPreparation(Preparation):
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
         calls = in_flight.model_calls
         cleanup.enter_context(calls.drawing_alike())
-        cleanup.enter_context(forward_hooks.surround(self._models, calls.before, calls.after))
+        # A compiled model would compile these hooks too, which is slow, and fails on their hashing.
+        before = torch.compiler.disable(calls.before)
+        after = torch.compiler.disable(calls.after)
+        cleanup.enter_context(forward_hooks.surround(self._models, before, after))
         if not job.patch_torch and job.max_workers > 1:
             notice(UNPATCHED)
         if stepper.scaler is not None:
@@ -154,7 +160,7 @@ class SplitPreparation(Preparation):
         return not context.state.is_replaying and (context.loader is None or context.loader.is_iterating)
 
     def _on_any_rank(self, has_overflowed: bool) -> bool:
-        return any(self._mesh.all_gather("the check for overflowed gradients", has_overflowed))
+        return any(self._mesh.all_gather(OVERFLOW_CHECK, has_overflowed))
 
     def _wrap_optimizer(self, optimizer: Optimizer) -> PreparedOptimizer:
         prepared = super()._wrap_optimizer(optimizer)

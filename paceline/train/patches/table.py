@@ -19,6 +19,7 @@ from paceline.parallel.trials import is_auditing
 from paceline.train.patches import (
     backward_passes,
     clipping,
+    custom_kernels,
     guards,
     loss_scaling,
     stateful_objects,
@@ -96,6 +97,8 @@ PATCHES: dict[str, Patch] = {
     "torch.optim.swa_utils.AveragedModel.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler.__init__": _wrap(stateful_objects.registering),
     "torch.amp.GradScaler._unscale_grads_": _wrap(loss_scaling.unscaling_shards),
+    "torch.autograd.Function.apply": custom_kernels.passing_real_tensors,
+    "torch._dynamo.convert_frame.CatchErrorsWrapper.__call__": _wrap(custom_kernels.skipping_untraceable),
     "torch.autograd.backward": _wrap(_patched_backward),
     "torch.nn.parallel.DistributedDataParallel.forward": _wrap(guards.rejecting_prepared),
     "torch.optim.optimizer.register_optimizer_step_pre_hook": _hook(guards.check_step),

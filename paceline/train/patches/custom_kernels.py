@@ -1,0 +1,131 @@
+"""Let custom kernels and compiled functions take a split model's outputs and weights.
+
+The script gets these as stand-ins: tensor subclasses without memory, which only PyTorch's own operators can use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import CodeType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paceline.model import trees
+from paceline.parallel.sharing.known_code import is_known_function
+from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape
+from paceline.parallel.whole.parameter import WholeParameter
+from paceline.parallel.whole.tensor import WholeTensor
+
+logger = logging.getLogger(__name__)
+
+_OWN_CODE = str(Path(__file__).parents[2]) + os.sep
+
+_STAND_INS = (LazyTensor, UnknownShape, WholeParameter, WholeTensor)
+
+
+@contextlib.contextmanager
+def passing_real_tensors(function_class: Any, name: str) -> Iterator[None]:
+    """Patch the base class that `Function.apply` calls, which also covers an earlier `kernel = Kernel.apply`."""
+    base = function_class.__base__
+
+    def apply(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if any(isinstance(each, _STAND_INS) for each in args) and not is_known_function(cls):
+            return _call_with_real_tensors(functools.partial(super(base, cls).apply, **kwargs), args)
+        return super(base, cls).apply(*args, **kwargs)
+
+    setattr(base, name, classmethod(apply))
+    yield
+    delattr(base, name)
+
+
+def _call_with_real_tensors(function: Callable[..., Any], args: Any) -> Any:
+    with contextlib.ExitStack() as stack:
+        return function(*(stack.enter_context(_real(each)) for each in args))
+
+
+@contextlib.contextmanager
+def _real(value: Any) -> Iterator[Any]:
+    """Yield a tensor with memory for a stand-in, which gets its gradient and the writes in this block."""
+    attributes = {}
+    if isinstance(value, UnknownShape):
+        value = value.arrive()
+    elif isinstance(value, WholeParameter):
+        attributes = vars(value.binding.shard.parameter)
+        value = value.binding.operand()
+    if isinstance(value, LazyTensor):
+        real = _LocalValues.apply(value)
+        node = real.grad_fn
+        yield real
+        if real.grad_fn is not node:  # The function has called `mark_dirty`.
+            value.copy_(real.clone())
+    elif isinstance(value, WholeTensor):
+        real = value.clone()
+        vars(real).update(attributes)
+        before = real.detach().clone()  # A kernel's write raises no version counter.
+        yield real
+        if not before.equal(real):
+            value.data.copy_(real.detach())
+    else:
+        yield value
+
+
+class _LocalValues(torch.autograd.Function):
+    """Shares the memory in which a lazy tensor keeps its values, once they are on this machine."""
+
+    @staticmethod
+    def forward(ctx: Any, lazy: LazyTensor) -> Tensor:
+        return lazy.local().data
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Tensor:
+        return gradients[0]
+
+
+def skipping_untraceable(compile_frame: Callable[..., Any]) -> Callable[..., Any]:
+    """Run a frame eagerly if it fails to compile because of a stand-in or of our hooks, even under `fullgraph=True`."""
+    failed_on_stand_ins = set[CodeType]()
+    failed_in_own_code = set[CodeType]()
+
+    @functools.wraps(compile_frame)
+    def wrapper(self: Any, frame: Any, *args: Any, **kwargs: Any) -> Any:
+        code = frame.f_code
+        if code in failed_on_stand_ins and _has_stand_in(frame):
+            return _skip_frame(skips_callees=True)
+        if code in failed_in_own_code:  # The model's own forward pass is among the callees.
+            return _skip_frame(skips_callees=False)
+        try:
+            return compile_frame(self, frame, *args, **kwargs)
+        except torch._dynamo.exc.TorchDynamoException as error:
+            if _has_stand_in(frame):
+                failed_on_stand_ins.add(code)
+            elif any(each.filename.startswith(_OWN_CODE) for each in getattr(error, "real_stack", None) or ()):
+                failed_in_own_code.add(code)
+            else:
+                raise
+            logger.debug("%s runs without torch.compile", code.co_name, exc_info=True)
+        return wrapper(self, frame, *args, **kwargs)
+
+    return wrapper
+
+
+def _has_stand_in(frame: Any) -> bool:
+    return any(isinstance(each, _STAND_INS) for each in trees.leaves(list(frame.f_locals.values())))
+
+
+def _skip_frame(skips_callees: bool) -> Any:
+    """Return the compiler's answer that runs this one call eagerly."""
+    dynamo: Any = torch._dynamo.types
+    # Newer versions of PyTorch raise if a call with `fullgraph=True` has counted no frame. Otherwise the count is -1.
+    set_count = getattr(torch._C._dynamo.eval_frame, "set_fullgraph_compiled_frame_count", None)
+    if set_count is not None and set_count(-1) >= 0:
+        set_count(1)
+    actions = dynamo.FrameAction
+    strategy = dynamo.FrameExecStrategy(actions.SKIP, actions.SKIP if skips_callees else actions.DEFAULT)
+    return dynamo.ConvertFrameReturn(frame_exec_strategy=strategy, apply_to_code=False)
