@@ -10,7 +10,7 @@ INSTALL_FOR_TESTS := $(INSTALL) --no-compile
 PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
-.PHONY: cluster ray spark integrations deploy matrix corpus gpu monitoring keras versions llamafactory fuzz lint bench docs clean
+.PHONY: cluster ray spark integrations deploy matrix corpus kernels gpu monitoring keras versions llamafactory fuzz lint bench docs clean
 .PHONY: site site-serve
 
 ## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
@@ -39,6 +39,7 @@ test-optional:
 	$(MAKE) integrations
 	$(MAKE) matrix CELLS=90 PAIRS=60
 	$(MAKE) corpus $(if $(SHARE),GIVEN=5)
+	$(MAKE) kernels
 	$(if $(call in_share,1),$(MAKE) gpu DEVICE=fake CELLS=$(if $(SHARE),8,40))
 	$(MAKE) monitoring
 	$(MAKE) spark
@@ -92,6 +93,14 @@ corpus: $(READY)
 	$(INSTALL) -e '.[huggingface,lightning]' trl importlib_metadata requests
 	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/corpus diffusers sentence-transformers timm torchvision
 	$(PYTEST) tests/corpus $(if $(GIVEN),--given $(GIVEN)) --given-seed $(or $(SEED),0)
+
+## make kernels: TRL's and Liger's Triton kernels on two machines against one process, in Triton's interpreter
+## They get a folder of their own, because PyTorch and TRL import Triton if they find it.
+## The pins are not in constraints.txt, because a CUDA build of PyTorch requires its own version of Triton.
+kernels: $(READY)
+	$(INSTALL) -e '.[huggingface]' trl
+	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/kernels triton==3.9.0 liger-kernel==0.8.7
+	$(PYTEST) tests/kernels
 
 ## make gpu: the matrix's sample, `join --devices` and a comparison with DDP on this host's GPUs, written to gpu-report.md
 ## DEVICE=fake uses two test devices instead

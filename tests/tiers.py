@@ -16,7 +16,7 @@ import pytest
 DURATIONS = Path(__file__).with_name("durations.txt")
 SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
-OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "matrix", "monitoring", "ray", "spark")
+OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "kernels", "matrix", "monitoring", "ray", "spark")
 """These folders mostly have whole runs on real servers and libraries."""
 ALWAYS_FAST = "tests/generated/test_sample.py::test_a_program_"
 """The sample of generated programs belongs to `make test`, although each of them is a whole run."""
