@@ -177,6 +177,7 @@ TRANSFORMERS = Library(
     },
     recent={
         "transformers.trainer:Trainer": "get_resumed_dataloader",
+        "transformers.modeling_utils": "_get_device_map",
         "transformers.trainer_pt_utils": "BatchRebalanceSampler",
     },
 )

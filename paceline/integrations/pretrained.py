@@ -49,9 +49,17 @@ def _placing(load: Callable[..., Any]) -> Callable[..., Any]:
             vars(model).pop("hf_device_map", None)  # accelerate would refuse to train a model that it finds offloaded.
             waiting_blocks.hold_back(model, devices[0])
             nn.Module.to(model, devices[0])  # The model's own `to` may refuse quantized weights.
+            _choose_kernels_again(model)
         return result
 
     return from_pretrained
+
+
+def _choose_kernels_again(model: Any) -> None:
+    """Transformers has chosen the Hub's kernels for the host, and would keep to that device."""
+    vars(model).pop("_kernels_device", None)
+    if getattr(model, "use_kernels", False) and hasattr(model, "set_use_kernels"):
+        model.set_use_kernels(True)
 
 
 def _redirecting(resolve: Callable[..., Any]) -> Callable[..., Any]:
