@@ -88,9 +88,11 @@ def is_allocation(name: str) -> bool:
 def is_storage_operation(func: Any, args: Any) -> bool:
     """Return whether an operator only wraps a storage or copies it onto itself, as Triton's interpreter does."""
     if func is torch.ops.aten.copy_.default:
-        return all(type(each) is Tensor and each.dtype is torch.uint8 for each in args[:2]) and args[0].is_set_to(
-            args[1]
-        )
+        target, source = args[:2]
+        if not all(type(each) is Tensor and each.dtype is torch.uint8 for each in (target, source)):
+            return False
+        storage = target.untyped_storage()
+        return storage is source.untyped_storage() and target.numel() == source.numel() == storage.nbytes()
     return operator_name(func) == "set" and len(args) > 1 and not isinstance(args[1], Tensor)
 
 
