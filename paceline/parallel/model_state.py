@@ -116,7 +116,7 @@ class ModelState:
     def _keys(self) -> tuple[list[Any], list[Any]]:
         """The live dicts, and all keys that they had."""
         pairs = [pair for pair in self._containers if isinstance(pair[1], dict)]
-        return [live for live, _ in pairs], [key for _, saved in pairs for key in saved]
+        return [_base(live).keys(live) for live, _ in pairs], [key for _, saved in pairs for key in saved]
 
     def _find_parameter_ids(self) -> list[int]:
         tables = map(operator.itemgetter(0), self._parameter_names)
@@ -183,7 +183,7 @@ class ModelState:
         found = [now for _, read, value in self._variables if not _is_same(now := read(), value)]
         found += [each for each, state in self._generators if generator_state(each) != state]
         if self._flat is None:  # A large model has thousands of containers, and each pass compares them.
-            live = [each.values() if isinstance(each, dict) else each for each, _ in self._containers]
+            live: list[Any] = [_items(each) for each, _ in self._containers]
             saved = [_items(each) for _, each in self._containers]
             self._flat = live, list(chain.from_iterable(saved)), [len(each) for _, each in self._containers]
         live, items, lengths = self._flat
@@ -440,7 +440,8 @@ def _copy(value: Any) -> Any:
 
 
 def _items(container: Any) -> Iterable[Any]:
-    items: Iterable[Any] = container.values() if isinstance(container, dict) else container
+    """Return a live view of what is stored. A dict subclass may compute other values, as a lazy registry does."""
+    items: Iterable[Any] = _base(container).values(container) if isinstance(container, dict) else container
     return items
 
 
@@ -460,9 +461,10 @@ def _base(container: Any) -> Any:
 def _has_items(container: Any, saved: Any) -> bool:
     if isinstance(container, set):
         return bool(container == saved)
-    if len(container) != len(saved) or not all(map(operator.is_, container, saved)):
+    stored = _base(container).keys(container) if isinstance(container, dict) else container
+    if len(stored) != len(saved) or not all(map(operator.is_, stored, saved)):
         return False
-    return not isinstance(saved, dict) or all(map(operator.is_, container.values(), saved.values()))
+    return not isinstance(saved, dict) or all(map(operator.is_, _items(container), saved.values()))
 
 
 def _fill(container: Any, saved: Any) -> None:

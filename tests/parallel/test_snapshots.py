@@ -85,3 +85,25 @@ def test_all_modules_lists_a_shared_one_once():
     model = nn.Sequential(shared, nn.Sequential(shared, nn.ModuleList()))
     model.register_module("absent", None)
     assert all_modules(model) == list(model.modules())
+
+
+def test_a_lazy_registry_is_compared_by_what_it_stores():
+    class Registry(dict):
+        """Like the auto mappings of Transformers, which import every model when they are iterated."""
+
+        def __len__(self):
+            return 300
+
+        def __iter__(self):
+            raise ImportError
+
+        keys = values = items = __iter__
+
+    model = torch.nn.Linear(2, 2)
+    model.registry = Registry()
+    state = ModelState(model).renewed()
+    assert state.changed_values() == []
+    model.registry["name"] = 7
+    assert state.changed_values() == [7]
+    state.restore()
+    assert "name" not in model.registry
