@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 MIN_SHARE = 0.25
 """A smaller share of a step is not reported. At this one, each of two machines does 57% of one process's work."""
 
-MIN_REPEATED_S = 0.02
+MIN_REPEATED_S = 0.05
 """A shorter time is mostly the library's own Python, which workers repeat too."""
 
 MAX_SLOWDOWN = 2.0
@@ -35,7 +35,7 @@ MAX_SLOWDOWN = 2.0
 WINDOW_STEPS = 3
 """The median of so many consecutive steps leaves out an evaluation or a checkpoint."""
 
-KEPT_SETTINGS = ("listen", "advertise", "tls", "network", "seed", "threads", "precision", "runs", "log_with")
+KEPT_SETTINGS = ("listen", "advertise", "tls", "network", "seed", "threads", "precision", "log_with")
 """These mean the same for workers, so the suggested command repeats them."""
 
 
@@ -176,7 +176,7 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
     count = job.machines
     return [
         finding,
-        f"To divide that work, give each machine its own batches: {workers_command(job)}",
+        f"To divide that work, give each machine its own, smaller batches: {workers_command(job)}",
         f"Divide the program's batch size or gradient accumulation by {count} for that. If you cannot, a step has "
         f"{count} times as many examples, so take fewer steps. As under DDP, batch norm and in-batch negatives see "
         "only one machine's batch.",
