@@ -42,6 +42,8 @@ class _DropInTrainer(Base):
         if self.args.device.type == "cuda":
             job = self._lockstep.worker.job
             host_gpus.warn_of_smaller_batch(self.args.per_device_train_batch_size, job.max_workers * job.parallel.fsdp)
+        if self._lockstep.worker.job.main_process == "first":  # Trainer has created it only on machine 0.
+            os.makedirs(self.args.output_dir, exist_ok=True)
         output = super().train(*args, **kwargs)
         if self._lockstep.worker.stopped:  # between two epochs
             self._lockstep.on_stopped()
@@ -58,7 +60,7 @@ class Accelerator(accelerator.Accelerator):
 
     def start_training(self, *args: Any, **kwargs: Any) -> None:
         super().start_training(*args, **kwargs)
-        if self._lockstep.world > 1:
+        if self._lockstep.world > 1 or self.worker.job.main_process == "first":
             self._create_project_folder()
 
     def _create_project_folder(self) -> None:
