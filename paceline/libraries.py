@@ -221,6 +221,7 @@ LIGHTNING = Library(
             "_broadcast_sigterm_tensor _should_check_val_fx"
         ),
         "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector": "resume_start",
+        "lightning.pytorch.trainer.connectors.data_connector": "_auto_add_worker_init_fn",
         "lightning.pytorch.trainer.connectors.logger_connector.result": "_Metadata _ResultMetric _Sync",
         "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector": "_register_signal",
     },

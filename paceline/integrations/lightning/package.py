@@ -9,6 +9,7 @@ if TYPE_CHECKING or lightning_package == "lightning.pytorch":
     from lightning.pytorch.accelerators import CPUAccelerator
     from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint
     from lightning.pytorch.strategies import Strategy
+    from lightning.pytorch.trainer.connectors.data_connector import _auto_add_worker_init_fn
     from lightning.pytorch.trainer.connectors.logger_connector.result import _Metadata, _ResultMetric, _Sync
     from lightning.pytorch.utilities import move_data_to_device, rank_zero_only
 else:
@@ -16,6 +17,7 @@ else:
     from pytorch_lightning.accelerators import CPUAccelerator
     from pytorch_lightning.callbacks import BaseFinetuning, ModelCheckpoint
     from pytorch_lightning.strategies import Strategy
+    from pytorch_lightning.trainer.connectors.data_connector import _auto_add_worker_init_fn
     from pytorch_lightning.trainer.connectors.logger_connector.result import _Metadata, _ResultMetric, _Sync
     from pytorch_lightning.utilities import move_data_to_device, rank_zero_only
 
@@ -30,6 +32,7 @@ __all__ = [
     "_ResultMetric",
     "_Sync",
     "__version__",
+    "_auto_add_worker_init_fn",
     "move_data_to_device",
     "rank_zero_only",
 ]

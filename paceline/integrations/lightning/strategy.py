@@ -17,7 +17,13 @@ from torch.distributed.nn import all_gather as all_gather_with_gradients
 from paceline.errors import DataError, ScriptError
 from paceline.integrations.lightning.evaluation import DividedEvaluation
 from paceline.integrations.lightning.hyperparameters import LayerHyperparameters
-from paceline.integrations.lightning.package import BaseFinetuning, CPUAccelerator, Strategy, rank_zero_only
+from paceline.integrations.lightning.package import (
+    BaseFinetuning,
+    CPUAccelerator,
+    Strategy,
+    _auto_add_worker_init_fn,
+    rank_zero_only,
+)
 from paceline.integrations.lightning.reporter import Reporter
 from paceline.integrations.lightning.state import LightningProgress
 from paceline.integrations.lightning.turns import EvaluationStepsInTurn, StepsInTurn
@@ -191,6 +197,7 @@ class PacelineStrategy(Strategy):
     # Training ---------------------------------------------------------------------------------------------------------
 
     def process_dataloader(self, dataloader: Any) -> Any:
+        _auto_add_worker_init_fn(dataloader, self.global_rank)  # Lightning would seed only the wrapper.
         if not self._trainer.training:
             return self._evaluation.wrap(self._trainer, dataloader)
         if isinstance(dataloader, ShardedLoader):
