@@ -45,6 +45,7 @@ IN_ONE_WORKER = (
     Unused(("when",), lambda job: job.when != BSP(), lambda job: f"when = {label(job.when)}", _ONE_WORKER),
     _unless_default(("assignment",), _ONE_WORKER),
     _unless_default(("merge",), _ONE_WORKER),
+    _unless_default(("scheduler_steps",), _ONE_WORKER),
     Unused(
         ("via",),
         lambda job: not isinstance(job.exchange, backends.Servers),

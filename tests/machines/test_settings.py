@@ -58,6 +58,7 @@ SAID_AT_START = [
     ("assignment", {"assignment": "dynamic"}),
     ("merge", {"merge": "radial"}),
     ("via", {"via": "allreduce"}),
+    ("scheduler_steps", {"scheduler_steps": "per_worker"}),
     ("on_loss", {"on_failure": "continue"}),
     ("on_loss", {"on_failure": "restart"}),
     ("servers.count", {"servers": 2}),

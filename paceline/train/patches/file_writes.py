@@ -103,7 +103,8 @@ class FileGuard:
         They hold the checkpoint's weights under an earlier epoch's name, and the first run has not kept such a file.
         """
         self.close(continues=True)
-        new, self.new_paths = self.new_paths, set()
+        new = self.new_paths
+        self.new_paths = set()
         for path in map(Path, sorted(new)):
             with contextlib.suppress(OSError):
                 if _is_new_model(path, new, self._opened_ns) and _extends_series(path, new):
