@@ -71,6 +71,19 @@ def test_a_pipeline_overlaps_passes_only_if_it_has_room_for_two():
     assert prediction.predict(tight, roomy.way).step_s > 13
 
 
+def test_a_review_leaves_turns_whose_passes_every_machine_repeats():
+    start = profile(0.6, [3, 3], passes=2, passes_per_sum=2)
+    way = Way("turns", (0, 1), (1, 1))
+    assert prediction.candidates(start)[0].way == way
+    own = StepTimes(4.1, 4, 0.1, 2, 0, size=2, undisturbed_s=3, undisturbed_size=1, repeating_s=1)
+    corrected = step_watch.corrected(start, way, [own] * 2)
+    assert prediction.predict(corrected, way).step_s == pytest.approx(4.1, abs=0.1)
+    divided = step_watch.improvements(corrected, way, 4.1)[0].way
+    assert divided.kind == "divided"
+    later = step_watch.corrected(corrected, divided, [StepTimes(3.2, 3, 0.2, 2, 0, size=2)] * 2)
+    assert not step_watch.improvements(later, divided, 3.2)
+
+
 def test_a_review_learns_that_the_script_reads_the_gradients_after_each_pass():
     start, way = accumulated(48, [0.5, 0.5]), Way("turns", (0, 1), (4, 4))
     observed = [StepTimes(33, 2, 31, 8, 0, sums=8)] * 2

@@ -88,4 +88,5 @@ class StepClock:
             undisturbed_s=gradients.undisturbed_s,
             undisturbed_size=gradients.undisturbed_size,
             sharing_s=gradients.sharing_s,
+            repeating_s=gradients.repeating_s,
         )

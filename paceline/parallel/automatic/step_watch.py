@@ -43,6 +43,7 @@ class StepTimes(NamedTuple):
         undisturbed_s: The time of the passes that this machine has computed as one process would.
         undisturbed_size: The size of those passes.
         sharing_s: The part of `model_s` that one process would not need.
+        repeating_s: The part of `model_s` in which it has repeated other machines' passes for their side effects.
     """
 
     step_s: float
@@ -58,6 +59,7 @@ class StepTimes(NamedTuple):
     undisturbed_s: float = 0.0
     undisturbed_size: float = 0.0
     sharing_s: float = 0.0
+    repeating_s: float = 0.0
 
     @property
     def script_s(self) -> float:
@@ -155,6 +157,9 @@ def recounted(profile: Profile, observed: Sequence[StepTimes]) -> Profile:
 def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Profile:
     """Return the profile under which each machine would need the times that it was observed to need."""
     profile = recounted(profile, observed)
+    # Only passes in turn show this, so the figure stays while another way runs.
+    if others_s := sum(each.all_passes_s - each.undisturbed_s for each in observed if each.repeating_s):
+        profile.repeated_share = min(1.0, sum(each.repeating_s for each in observed) / others_s)
     machines = list(profile.machines)
     busy_s = prediction.predict(profile, way).busy_s
     optimizer_shares = dict(zip(way.ranks, prediction.trained_shares(profile, way), strict=True))

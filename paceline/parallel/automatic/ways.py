@@ -198,6 +198,7 @@ class Profile(Struct):
         may_accumulate: Whether a step may turn out to have more passes, because no library has stated their number.
         is_library_loss: Whether the pass is part of a library's own loss, which differentiates it in the usual way.
         is_serial: Whether each forward pass must end before the next starts, as when the script reads each loss.
+        repeated_share: The share of a pass in turn that the other machines repeat, because it has side effects.
         is_random: Whether the pass draws random numbers.
         called_share: The share of the model's weights that belong to the called module.
         has_other_models: Whether the script has prepared further models, which a step may call too.
@@ -230,6 +231,7 @@ class Profile(Struct):
     may_accumulate: bool = False
     is_library_loss: bool = False
     is_serial: bool = False
+    repeated_share: float = 0.0
     is_random: bool = False
     called_share: float = 1.0
     has_other_models: bool = False

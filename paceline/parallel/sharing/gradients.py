@@ -81,6 +81,7 @@ class SharedGradients(Backlog):
         model_s: The time spent in `timed`, without waits.
         overhead_s: The time spent in `overhead` outside the model, which one process would not need.
         undisturbed_s: The time spent in `undisturbed`, and `undisturbed_size` the size of those passes.
+        repeating_s: The time spent in `repeating`.
     """
 
     def __init__(self, placement: Placement, channel: Channel, total: gradient_sums.GradientSum) -> None:
@@ -92,6 +93,7 @@ class SharedGradients(Backlog):
         self.passes = 0
         self.sums = 0
         self.model_s = self.overhead_s = self.undisturbed_s = 0.0
+        self.repeating_s = 0.0
         self.undisturbed_size = 0
         self._timed_overhead_s = 0.0
         self._placement = placement
@@ -474,6 +476,13 @@ class SharedGradients(Backlog):
         yield
         self.undisturbed_s += read_clock(self._channel.device) - self.total.busy_s - began_s
         self.undisturbed_size += size
+
+    @contextlib.contextmanager
+    def repeating(self) -> Iterator[None]:
+        """Time a part of another machine's pass that this one computes too. It waits for the device."""
+        began_s = time.perf_counter() - self.total.busy_s
+        yield
+        self.repeating_s += read_clock(self._channel.device) - self.total.busy_s - began_s
 
     # Gradients from elsewhere -----------------------------------------------------------------------------------------
 

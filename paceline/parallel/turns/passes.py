@@ -323,8 +323,8 @@ class PassesInTurn(WayRunner):
         return turn
 
     def _timing(self, turn: Turn, size: int) -> contextlib.AbstractContextManager[None]:
-        """A pass that other machines repeat for its effects counts only on its owner."""
-        return self._gradients.undisturbed(size) if turn.owner == self._mesh.rank else contextlib.nullcontext()
+        """A pass that other machines repeat for its effects shows a machine's speed only on its owner."""
+        return self._gradients.undisturbed(size) if turn.owner == self._mesh.rank else self._gradients.repeating()
 
     def _skip_draws(self, report: Report) -> None:
         if report.has_drawn:

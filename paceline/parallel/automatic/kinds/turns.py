@@ -31,12 +31,14 @@ class Turns(WayKind[PassesInTurn]):
         work = timing.relative_work(profile, way)
         sending_s = timing.sending_s(profile, way)
         passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
-        busy_s = [sending_s + count * each * work for count, each in zip(passes, whole_s, strict=True)]
+        computed = [count + (profile.passes_per_sum - count) * profile.repeated_share for count in passes]
+        busy_s = [sending_s + count * each * work for count, each in zip(computed, whole_s, strict=True)]
         rotation = Rotation(way.shares)
         free_s = [0.0] * len(whole_s)
         script_s = 0.0
         for _ in range(round(profile.passes_per_sum)):
             start_s = max(script_s, free_s[index := rotation.take(1)])
+            free_s = [end_s + each * work * profile.repeated_share for end_s, each in zip(free_s, whole_s, strict=True)]
             free_s[index] = start_s + whole_s[index] * work + timing.TASK_S
             if profile.is_serial:
                 script_s = start_s + whole_s[index] * profile.total("forward") + timing.send_s(profile, way, 0, 1)
