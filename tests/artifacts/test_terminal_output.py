@@ -51,6 +51,12 @@ def test_plain_lines_come_as_they_are(lines: list[str]) -> None:
         assert screen.unfinished == []
 
 
+def test_a_diagnostic_behind_a_bar_gets_its_own_line() -> None:
+    warning = "paceline: the schedule will not finish"
+    assert shown(bar("10%"), f"{warning}\n", f"{warning}!\n", bar("20%")) == ([warning, f"{warning}!"], ["20%"])
+    assert shown(f"the script quotes {warning}\n") == ([f"the script quotes {warning}"], [])
+
+
 def test_a_bar_is_one_line_that_is_finished_once() -> None:
     run = [bar(f"{n}%") for n in range(0, 101, 10)]
     assert shown(*run) == ([], ["100%"])

@@ -94,7 +94,8 @@ class Screen:
             start = move.end()
             line = self._lines[self._row]
             if move[0] == b"\n":
-                self._next_line()
+                if not self._detach_diagnostic(line):
+                    self._next_line()
             elif move[0] == b"\r":
                 line.returned = True
             elif move[2] == b"A":
@@ -125,6 +126,19 @@ class Screen:
         line.text += data[start : min(end, start + MAX_LINE_BYTES - len(line.text))]
         line.length += end - start
         line.stayed = True
+
+    def _detach_diagnostic(self, line: Line) -> bool:
+        """Finish a diagnostic that was written behind a progress bar, and return whether there was one.
+
+        Readers know a diagnostic by the start of its line. The bar stays where it is.
+        """
+        start = line.text.find(PREFIX.encode())
+        if start <= 0 or not line.rewritten:
+            return False
+        self._finished.append(str(Line(line.text[start:], line.length - start)))
+        del line.text[start:]
+        line.length = start
+        return True
 
     def _next_line(self) -> None:
         line = self._lines[self._row]
