@@ -16,9 +16,6 @@ TUNNEL, FILES = "tunnel", "files"
 IDLE = "idle"
 """The topic on which the leader tells server 0 the ranks that its worker no longer needs, one in each byte."""
 
-DISMISSED = "dismissed"
-"""Like `IDLE`, when the leader finishes the program alone because one of those ranks has failed."""
-
 StoredStage = tuple[int, str, int]
 """A stage file on a machine's own disk: its checkpoint's number, its name and its CRC-32."""
 

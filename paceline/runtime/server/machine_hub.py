@@ -293,11 +293,9 @@ class MachineHub:
                 machine.tunnel.deliver(frame)
                 if not frame:
                     machine.stream.acknowledge()
-            case (m.IDLE | m.DISMISSED as topic, ranks) if machine.rank == 0:
+            case (m.IDLE, ranks) if machine.rank == 0:
                 for each in (each for each in machine.group[1:] if each.rank in ranks):
                     each.is_idle = each.has_left = True
-                    if each.is_joined and topic == m.IDLE:
-                        self._notice(f"machine {each.rank} is idle, because the run is faster without it")
             case (m.FILES, body):
                 self._copies.receive(machine.rank, body, functools.partial(machine.post, m.FILES))
         machine.flush()

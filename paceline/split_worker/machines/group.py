@@ -190,7 +190,7 @@ class MachineGroup(GroupLifetime):
             self._wait_idly(own)
         self._left.update(machines)
         if self.mesh.is_leader:
-            self.links.post(m.SERVER, m.DISMISSED if self._is_dismissed else m.IDLE, bytes(machines))
+            self.links.post(m.SERVER, m.IDLE, bytes(machines))
 
     def _wait_idly(self, own: int) -> None:
         """Stay until the run ends or restarts, and then end the process.
