@@ -60,7 +60,7 @@ class Messenger(Protocol):
     @property
     def sent_messages(self) -> int: ...
     def all_gather(self, name: str, value: Any) -> list[Any]: ...
-    def broadcast(self, *, name: str) -> Any: ...
+    def broadcast(self, value: Any = None, *, name: str) -> Any: ...
     def post(self, peer: int, topic: str, payload: bytes, waits_for_room: bool = False) -> None: ...
     def has_message(self, peer: int, topic: str) -> bool: ...
     def take(self, peer: int, topic: str) -> Any: ...
@@ -147,6 +147,28 @@ class MachineMeetings(Meetings):
             return self.surviving(function) if can_repeat else function()
         with self.solo():
             return function()
+
+    def run_once(self, name: str, function: Callable[[], Any]) -> Any:
+        return self.run(name, lambda: self._leave_to_leader(name, function))
+
+    def _leave_to_leader(self, name: str, function: Callable[[], Any]) -> Any:
+        """The followers wait for the outcome, so any use of the model in `function` is a solo call."""
+        mesh = self._mesh
+        if self.is_solo or not self.is_active:
+            return function()
+        outcome = f"the end of {name}"
+        if not mesh.is_leader:
+            has_failed, text = mesh.broadcast(name=outcome)
+            if has_failed:
+                raise RuntimeError(f"{name} has failed on machine {mesh.machines[0]} with {text}")
+            return text
+        try:
+            result = function()
+        except Exception as error:  # The program may catch it, and must then take the same branch everywhere.
+            mesh.broadcast([True, _first_line(error)], name=outcome)
+            raise
+        mesh.broadcast([False, None if result is None else f"{result}"], name=outcome)
+        return result
 
     @contextlib.contextmanager
     def solo(self) -> Iterator[None]:
@@ -274,8 +296,7 @@ class MachineMeetings(Meetings):
             PacelineError: Another machine has failed meanwhile.
         """
         if self.is_active and self.phase is not Phase.TRAINING and not self._mesh.is_leader:
-            text = str(error).partition("\n")[0].encode(errors="backslashreplace").decode()
-            self._meet(Arrival("an exception", f"{self._name} has raised {type(error).__name__}: {text}"))
+            self._meet(Arrival("an exception", f"{self._name} has raised {_first_line(error)}"))
 
     def dismiss_others(self) -> None:
         """Make the leader the only machine, without waiting for the others."""
@@ -294,6 +315,11 @@ class MachineMeetings(Meetings):
     @property
     def _name(self) -> str:
         return f"machine {self._mesh.machines[self._mesh.rank]}"
+
+
+def _first_line(error: BaseException) -> str:
+    text = str(error).partition("\n")[0].encode(errors="backslashreplace").decode()
+    return f"{type(error).__name__}: {text}"
 
 
 def _place_of(name: str) -> str:

@@ -77,6 +77,10 @@ class Meetings:
         """Call `function`, with `is_solo` set unless all ranks do. If it `can_repeat`, `surviving` applies to it."""
         return function()
 
+    def run_once(self, name: str, function: Callable[[], Any]) -> Any:
+        """Let the leader call `function` for all ranks, if it can do so alone. The others get its result as text."""
+        return function()
+
     def surviving(self, function: Callable[[], Result]) -> Result:
         """Call `function`. If it waits for a rank that has failed after training, the leader repeats it alone."""
         return function()

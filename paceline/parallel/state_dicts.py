@@ -1,4 +1,4 @@
-"""Make `state_dict`, `load_state_dict` and `save_pretrained` of a split model mean the whole model."""
+"""Make `state_dict`, `load_state_dict`, `save_pretrained` and `push_to_hub` of a split model mean the whole model."""
 
 from __future__ import annotations
 
@@ -49,6 +49,8 @@ class WholeStateDicts:
             save = getattr(type(module), "save_pretrained", None)
             if save is not None and "is_main_process" in inspect.signature(save).parameters:
                 vars(module)["save_pretrained"] = functools.partial(self._save_pretrained, module, save.__get__(module))
+            if inspect.isfunction(push := getattr(type(module), "push_to_hub", None)):
+                vars(module)["push_to_hub"] = functools.partial(self._push_to_hub, push.__get__(module))
         # Copying and pickling visit the attributes in order, so this error precedes PyTorch's obscure ones.
         model.__dict__ = {"_whole_state_dicts": self, **vars(model)}
 
@@ -105,6 +107,10 @@ class WholeStateDicts:
             if whole.shape != shard.shape:
                 errors.append(f"size mismatch for {key}: got {tuple(whole.shape)}, but the model has {shard.shape}.")
             state[key] = current  # PyTorch goes on to copy it onto itself
+
+    def _push_to_hub(self, push: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Only the leader writes the weights, so another machine would publish a model without them."""
+        return self._mesh.meetings.run_once("push_to_hub()", functools.partial(push, *args, **kwargs))
 
     def _save_pretrained(self, module: nn.Module, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         write = functools.partial(self._write_pretrained, module, save, args, kwargs)

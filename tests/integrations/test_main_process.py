@@ -2,6 +2,7 @@
 
 import os
 import random
+import tempfile
 from pathlib import Path
 
 import accelerate
@@ -31,9 +32,9 @@ def publish(**values):
             torch.save(value, file)
 
 
-def llama_trainer(worker, callbacks=()):
+def llama_trainer(worker, callbacks=(), model_class=LlamaForCausalLM):
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2, "num_hidden_layers": 2}
-    model = LlamaForCausalLM(LlamaConfig(vocab_size=20, **sizes))
+    model = model_class(LlamaConfig(vocab_size=20, **sizes))
     rows = [{"input_ids": each, "labels": each} for each in torch.randint(3, 20, (16, 5))]
     settings = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2, "per_device_eval_batch_size": 4}
     settings |= {"optim": "sgd", "learning_rate": 0.5, "train_sampling_strategy": "sequential"}
@@ -55,6 +56,26 @@ def with_trainer(worker):
         trainer.save_model()
     loaded = LlamaForCausalLM.from_pretrained("./out")  # This fails on machine 1.
     publish(saved=loaded.state_dict(), loss=trainer.evaluate()["eval_loss"])
+    return trainer.model
+
+
+class UploadingLlama(LlamaForCausalLM):
+    def push_to_hub(self, name):
+        with tempfile.TemporaryDirectory() as folder:
+            self.save_pretrained(folder)
+            publish(**{name: LlamaForCausalLM.from_pretrained(folder).state_dict()})
+        return f"commit to {name}"
+
+
+def uploads(worker):
+    trainer = llama_trainer(worker, model_class=UploadingLlama)
+    trainer.train()
+    assert trainer.model.push_to_hub("unguarded") == "commit to unguarded"
+    with pytest.raises(Exception, match="File exists"):
+        trainer.model.push_to_hub("unguarded")
+    if trainer.is_world_process_zero():
+        trainer.model.push_to_hub("guarded")
+    Path("finished").touch()
     return trainer.model
 
 
@@ -164,6 +185,12 @@ def compare(tmp_path, monkeypatch):
 @pytest.mark.parametrize("program", ["with_trainer", "with_accelerate", "with_lightning"])
 def test_guarded_code_and_the_last_lines_give_one_processs_results(compare, program, way):
     compare(program, way)
+
+
+@pytest.mark.parametrize("way", ["turns", "pipeline"])
+def test_the_model_is_uploaded_once_with_or_without_a_guard(compare, way, tmp_path):
+    compare("uploads", way)
+    assert (tmp_path / "shared/1/finished").exists()
 
 
 def test_lightning_resumes_from_a_file_that_only_machine_0_finds(compare):
