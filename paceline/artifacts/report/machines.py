@@ -59,7 +59,7 @@ def speed_line(events: Iterable[ev.TypedEvent]) -> str:
     if not (step_s := median(steps_s or [0.0])):
         return ""
     lines = [_comparison(step_s, last)]
-    if last.alone_s and last.shares_device:
+    if last.alone_s and last.alone_s > last.measured_s and last.shares_device:
         lines.append("The real gain may be smaller, because machines on one CPU or GPU slow each other's passes.")
     if last.bottleneck:
         lines.append(last.bottleneck)
@@ -73,7 +73,7 @@ def _comparison(step_s: float, last: ev.Arrangement) -> str:
     if last.alone_s is None:
         return f"{took}. The model is predicted to fit on none of these machines alone."
     if not last.alone_s:
-        return f"{took}. It was not compared with one machine."
+        return f"{took}. It was not compared with one machine, because no comparable whole pass was timed."
     if not 1 / SAME_WORK <= last.measured_s / step_s <= SAME_WORK:
         step_s, took = last.measured_s, f"{took}. Around step {last.step:,} it took {in_seconds(last.measured_s)}"
     alone = f"the fastest single machine ({in_seconds(last.alone_s)}, estimated from its timed passes)"

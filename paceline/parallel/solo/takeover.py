@@ -67,7 +67,7 @@ class Takeover:
     @torch.inference_mode(False)
     @torch.no_grad()
     def _take_over(self, reason: str) -> None:
-        notice(f"outside the training loop, {reason}. Machine 0 finishes the program alone")
+        notice(f"outside the training loop, {reason}. Machine 0, which has any saved files, finishes the program alone")
         self._reason = reason
         held_all = self._holds_all()
         self._collect_stages()

@@ -117,7 +117,7 @@ def _explain_sending(own: Sequence[Tensor], shared: Sequence[Tensor]) -> None:
     else:
         _explained.append("different batches")
         fix = SEED_FIX
-    notice(f"pipeline or tensor ranks loaded {_explained[0]}, so the first rank's is sent to all. Faster: {fix}")
+    notice(f"the machines or ranks of a worker have loaded {_explained[0]}, so all get the first one's. Faster: {fix}")
 
 
 def _from_first_reader(mesh: RankMesh, value: Any) -> Any:
