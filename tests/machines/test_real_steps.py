@@ -75,10 +75,12 @@ def test_the_largest_loss_is_named(model_s, waited_s, cause):
 
 
 class FusedLoss(torch.autograd.Function):
-    """Takes its gradient in the forward pass, which PyTorch forbids under the hooks of a trial."""
+    """Takes its gradient in the forward pass, and refuses the saved-tensor hooks of a trial in words of its own."""
 
     @staticmethod
     def forward(ctx, hidden):
+        if torch._C._autograd._top_saved_tensors_default_hooks(True) is not None:
+            raise RuntimeError("this kernel cannot be offloaded")
         ctx.gradient, loss = torch.func.grad_and_value(lambda each: each.square().mean())(hidden)
         return loss
 
@@ -130,6 +132,30 @@ def test_a_model_with_odd_habits_equals_one_process_without_a_first_trial(layer)
             machine.step()
 
     assert on_machines(script)[0][0].kind == "everywhere"
+
+
+class Annotating(nn.Linear):
+    """Adds its output to its argument, as the layers of Sentence Transformers do."""
+
+    def forward(self, features):
+        features["embedding"] = super().forward(features["rows"])
+        features["kept"] = features["embedding"].tanh()
+        return features["embedding"]
+
+
+@pytest.mark.usefixtures("passes_of_a_second")
+def test_machines_leave_turns_in_which_all_of_them_compute_every_pass():
+    def script(machine):
+        model = machine.prepare(Annotating(4, 4).double())
+        for step in torch.randn(10, 2, 4, 4).double():
+            for x in step:
+                model({"rows": x}).square().mean().backward()
+            machine.step()
+
+    ways, lines = on_machines(script)
+    assert "turns" in [way.kind for way in ways]
+    assert ways[-1].kind != "turns"
+    assert "must compute each whole pass" in lines
 
 
 class Toy(WayKind):

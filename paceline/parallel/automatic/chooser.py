@@ -38,6 +38,8 @@ RESUMED = "continuing as the checkpoint did: "
 
 NEW_CALL = "a new kind of call of the model"
 
+NO_OWN_PASSES = "every machine must compute each whole pass, as when forward() keeps a tensor outside its output"
+
 Ranking = Callable[[Profile], list[Prediction]]
 
 
@@ -177,6 +179,11 @@ class Chooser:
         if self._predicted_s is not None:
             self.announcer.on_first_result(profile, way, observed, self._predicted_s)
             self._predicted_s = None
+        if self._arrangement.kind.takes_whole_passes and not any(each.undisturbed_size for each in observed):
+            # These times say nothing about the machines' speeds, so the earlier profile decides.
+            self.rule_out({way.kind: NO_OWN_PASSES})
+            self.choose_soon(f"steps of {Seconds(observed[0].step_s)}")
+            return
         if self._watch.has_changed:  # The machines may have become slower for a whole batch too.
             profile.machines = [replace(each, whole_s=0.0) for each in profile.machines]
         if self._mesh.size > 1:

@@ -158,7 +158,8 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
     """Return the profile under which each machine would need the times that it was observed to need."""
     profile = recounted(profile, observed)
     # Only passes in turn show this, so the figure stays while another way runs.
-    if others_s := sum(each.all_passes_s - each.undisturbed_s for each in observed if each.repeating_s):
+    others_s = sum(max(0.0, each.all_passes_s - each.undisturbed_s) for each in observed if each.repeating_s)
+    if others_s:
         profile.repeated_share = min(1.0, sum(each.repeating_s for each in observed) / others_s)
     machines = list(profile.machines)
     busy_s = prediction.predict(profile, way).busy_s
