@@ -117,7 +117,7 @@ def _explain_sending(own: Sequence[Tensor], shared: Sequence[Tensor]) -> None:
     else:
         _explained.append("different batches")
         fix = SEED_FIX
-    notice(f"the machines or ranks of a worker have loaded {_explained[0]}, so all get the first one's. Faster: {fix}")
+    notice(f"processes that share their batches have loaded {_explained[0]}, so all get the first one's. Faster: {fix}")
 
 
 def _from_first_reader(mesh: RankMesh, value: Any) -> Any:
