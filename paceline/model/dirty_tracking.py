@@ -67,7 +67,12 @@ def on_numpy(tensor: Tensor) -> None:
     """If this tensor is a tracked parameter, hash it from now until its next weights arrive."""
     if type(tensor) in (Tensor, nn.Parameter) and tensor.is_floating_point() and tensor.layout is torch.strided:
         alias = _by_address.get(address := tensor.data_ptr())
-        if alias is not None and address and alias.values.data_ptr() == address:
+        if alias is None or not address:
+            return
+        # The entry may be of a weight that has moved. A trial would take this look at it for a kernel's access.
+        with torch._C.DisableTorchFunction():
+            is_tracked = alias.values.data_ptr() == address
+        if is_tracked:
             alias.check_exposed()
 
 

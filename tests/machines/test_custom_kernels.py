@@ -6,9 +6,10 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.model import trees
+from paceline.model import dirty_tracking, trees
 from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.sharing import saved_tensors
+from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.train.patches import table
 from tests.generated.machines import Machines
@@ -98,3 +99,22 @@ def test_the_scripts_own_graph_break_still_raises():
 
 def test_a_search_stays_out_of_a_lazily_imported_module():
     assert list(trees.walk([ctypes], enters_objects=True)) == [ctypes]
+
+
+def test_a_numpy_kernel_may_get_the_former_address_of_another_stages_weight():
+    weight = nn.Parameter(torch.ones(4))
+    alias = dirty_tracking.Alias(weight)
+    activation = weight.data
+    weight.data = torch.empty(0)
+    alias.on_assigned(weight)
+
+    class Exporting(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            dirty_tracking.on_numpy(x)
+            return x + 1
+
+    with Dataflow({"weight": weight}, 0.5):
+        result = Exporting.apply(activation)
+    assert result.tolist() == [2] * 4
+    assert alias.exposed_hash is None
