@@ -113,7 +113,7 @@ def with_accelerate(loading, out, checkpoint=None):
 def with_lightning(loading, out, checkpoint=None):
     import lightning
 
-    from tests.devices.fake_lightning import FakeAccelerator
+    from tests.integrations.programs.fake_lightning import FakeAccelerator
 
     class Tuner(lightning.LightningModule):
         def __init__(self):
