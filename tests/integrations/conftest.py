@@ -21,3 +21,7 @@ def _reset_libraries() -> Iterator[None]:
         yield
     AcceleratorState._reset_state(reset_partial_state=True)
     GradientState._reset_state()
+
+
+# It imports a library that its test writes.
+collect_ignore = ["programs/with_average.py"]
