@@ -130,7 +130,7 @@ def with_lightning(worker, epochs=2):
     trainer = lightning.Trainer(strategy=strategy, max_epochs=epochs, accumulate_grad_batches=2)
     trainer.fit(module, loader, ckpt_path="last.ckpt" if os.path.exists("last.ckpt") else None, weights_only=False)
     trainer.save_checkpoint("last.ckpt")
-    loaded = Module.load_from_checkpoint("last.ckpt", weights_only=False)  # This fails on machine 1.
+    loaded = Module.load_from_checkpoint("last.ckpt", net=network(), weights_only=False)  # This fails on machine 1.
     publish(**{f"results {epochs}": [loaded.state_dict(), trainer.test(module, loader)]})
     return module
 

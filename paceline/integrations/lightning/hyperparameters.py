@@ -14,9 +14,12 @@ from paceline.model import trees
 
 
 class LayerHyperparameters:
-    """A split layer cannot be pickled, so this copies such values without their weights. Create it before the split."""
+    """A split layer cannot be pickled, so this copies such values without their weights. Create it before the split.
 
-    def __init__(self, module: nn.Module, hyperparameters: Any) -> None:
+    Without `keeps_layers`, checkpoints leave them out, and therefore load with `weights_only=True`.
+    """
+
+    def __init__(self, module: nn.Module, hyperparameters: Any, keeps_layers: bool) -> None:
         layers = set(map(id, module.modules()))
         given = hyperparameters.items() if isinstance(hyperparameters, dict) else ()
         found = {name: value for name, value in given if not layers.isdisjoint(map(id, trees.walk(value)))}
@@ -24,7 +27,7 @@ class LayerHyperparameters:
         self._placeholders: dict[str, Tensor] = {}
         """By its key in the state dict, the empty tensor that stands for each parameter and buffer."""
         self._outlines: dict[str, Any] = {}
-        if found:
+        if found and keeps_layers:
             with ignoring_errors("copying the hyperparameters"):  # `completed` warns of that.
                 self._outlines = self._copy_without_weights(module, found)
 

@@ -140,7 +140,9 @@ class PacelineStrategy(Strategy):
                 layer_sync.apply(self.model)
         module = self.lightning_module
         if trainer.state.fn == "fit" and self.worker.job.parallel.ranks > 1 and not self._lockstep.is_prepared:
-            _layer_hyperparameters[module] = LayerHyperparameters(module, module.hparams)
+            # Existing train functions load their checkpoints with `weights_only=True`, which refuses a layer.
+            keeps_layers = bool(self.worker.job.command)
+            _layer_hyperparameters[module] = LayerHyperparameters(module, module.hparams, keeps_layers)
         super().setup(trainer)
         if trainer.state.fn != "fit":
             return
