@@ -86,8 +86,10 @@ class _Notice:
     def __init__(self) -> None:
         self._said: dict[str, object] = {}
 
-    def __call__(self, text: str) -> None:
-        if self._said.setdefault(text, token := object()) is token:  # Of several threads, exactly one is the first.
+    def __call__(self, text: str, topic: str = "") -> None:
+        """Log `text`, unless it has been logged before. Of the texts that share a `topic`, only the first appears."""
+        token = object()
+        if self._said.setdefault(topic or text, token) is token:  # Of several threads, exactly one is the first.
             _logger.disabled = False  # dictConfig() disables existing loggers by default, which hides wrong results.
             _logger.warning(re.sub(r"\s*\n\s*", " ", text.removeprefix(PREFIX)), stacklevel=2)
 

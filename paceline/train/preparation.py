@@ -52,7 +52,7 @@ from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.optim.sparse_gradients import SparseGradients
 from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer, PreparedScheduler
 from paceline.train.patches import backward_passes, clipping, guards, loss_scaling
-from paceline.train.patches.file_writes import FileGuard
+from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
 from paceline.train.step import Stepper
@@ -335,6 +335,6 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
     if any(job.saves) or (state.position is not None and not state.is_joining):
         state.data = fingerprint
     if state.is_replaying and job.patch_torch:
-        guard = FileGuard(is_protected, "while completed epochs replay")
+        guard = FileGuard(is_protected, DURING_REPLAY)
         state.on_replay_end = guard.end_replay
         context.cleanup.callback(guard.close)

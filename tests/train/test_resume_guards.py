@@ -19,9 +19,11 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from paceline.errors import DataError, Suspended
+from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.data.data_fingerprint import DataFingerprint
-from paceline.train.patches.file_writes import FileGuard
+from paceline.train.patches import torch_save
+from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
 
 IMAGES = torch.rand(100, 8, 8, generator=torch.Generator().manual_seed(0))
 LABELS = list(range(10)) * 10
@@ -127,6 +129,21 @@ def test_open_logs_continue_and_other_writers_warn(
         log.write("row")
     assert Path("log.txt").read_text() == "header, row"
     assert "model.h5 was rewritten" in capsys.readouterr().err
+
+
+def test_one_warning_covers_all_kept_files(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    names = ["config.json", "optimizer.bin", "scheduler.bin"]
+    for name in names:
+        Path(name).write_text("old")
+    notice.cache_clear()
+    with torch_save.watching(lambda: True), contextlib.closing(FileGuard(lambda *_: True, DURING_REPLAY)):
+        Path("config.json").write_text("new")
+        torch_save.save(1, "optimizer.bin")
+        torch_save.save(1, "scheduler.bin")
+    assert [Path(name).read_text() for name in names] == ["old"] * 3
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "config.json and other existing files are not overwritten" in warning
 
 
 def test_in_a_resumed_run(tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ RANK_ZERO_MISSING = (
     "worker. The run folder has the final weights, in model.safetensors"
 )
 STOPPED_EARLY = (
-    "the run was stopped on the serving machine, so the script exits before its next epoch. "
-    "Anything that it still evaluates or saves is a partly trained model"
+    "the run was stopped on the serving machine, so training ends early. "
+    "If the script's code after its training loop still runs, it sees a partly trained model"
 )
 
 

@@ -24,6 +24,7 @@ from paceline.log import notice
 WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
 MODEL_SUFFIXES = (*WEIGHTS_SUFFIXES, ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")
 MAX_SCANNED = 5000
+DURING_REPLAY = "while completed epochs replay"
 NUMBER = re.compile(r"-*\d+(?:\.\d+)?")
 
 Function = Callable[..., Any]
@@ -44,7 +45,7 @@ class FileGuard:
         self._applies, self._when, self._thread = applies, when, threading.get_ident()
         self.created: set[str] = set()
         self.redirected: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-        self._has_warned = self._is_closed = False
+        self._is_closed = False
         self._scratch = tempfile.TemporaryDirectory(prefix="paceline-replay-")
         self._opened_ns = os.stat(self._scratch.name).st_mtime_ns  # File times lag behind time.time_ns().
         self.kept_folders: set[str] = set()
@@ -67,9 +68,7 @@ class FileGuard:
             if path not in self.created and os.path.getsize(path) and os.path.isfile(path):
                 if not self._applies(path, is_text):
                     return False
-                if not self._has_warned:
-                    self._has_warned = True
-                    notice(f"{os.path.basename(path)} and other existing files are not overwritten {self._when}")
+                warn_of_kept_file(path, self._when)
                 return True
         self.created.add(path)
         self.note_if_new(path)
@@ -133,6 +132,12 @@ class FileGuard:
                     real.write(Path(stream.name).read_bytes())
                     os.dup2(real.fileno(), stream.fileno(), inheritable=False)
         self._scratch.cleanup()
+
+
+def warn_of_kept_file(path: str | Path, when: str) -> None:
+    """Say that writes to existing files are dropped `when`. Only the first such file is named."""
+    rule = f"other existing files are not overwritten {when}"
+    notice(f"{os.path.basename(path)} and {rule}", topic=rule)
 
 
 def _is_new_model(path: Path, new: set[str], since_ns: int) -> bool:

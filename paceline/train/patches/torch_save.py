@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from paceline.log import notice
+from paceline.train.patches.file_writes import DURING_REPLAY, warn_of_kept_file
 
 _plain = torch.save
 
@@ -36,7 +36,7 @@ def save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         _plain(obj, f, *args, **kwargs)
         return
     if path.exists() and getattr(_script, "is_replaying", lambda: False)():
-        notice(f"{path.name} and other existing files are not overwritten while completed epochs replay")
+        warn_of_kept_file(path, DURING_REPLAY)
         return
     # PyTorch names the archive's entries after the file's stem.
     temporary = path.with_name(f"{path.stem}.part-{os.getpid()}-{threading.get_ident()}")
