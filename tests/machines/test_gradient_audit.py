@@ -390,6 +390,18 @@ def test_audits_come_at_growing_intervals_within_their_share_of_a_long_run(monke
     assert all(3 * count <= 0.01 * (step + 3 * count) for count, step in enumerate(audited[1:], 1))
 
 
+def test_lightnings_current_hook_does_not_use_up_the_audit_of_the_first_change():
+    module = nn.Linear(1, 1)
+    module._current_fx_name = "training_step"
+    module.penalty = 0.0
+    audits = audit_schedule.Schedule(audit_schedule.Budget(mesh=None))
+    audits.remember_attributes(module)
+    module._current_fx_name = "backward"
+    assert not audits.wants_audit
+    module.penalty = 0.1
+    assert audits.wants_audit
+
+
 class OwnLoss(nn.Sequential):
     def forward(self, x):
         return super().forward(x).square().mean()

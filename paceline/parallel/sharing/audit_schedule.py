@@ -22,6 +22,9 @@ MIN_RUN_S = 200.0
 
 _SETTINGS = frozenset({bool, int, float, str})
 
+_CURRENT_HOOK = "_current_fx_name"
+"""Lightning stores the running hook's name in this attribute, so it differs between any forward and backward pass."""
+
 
 class Budget:
     """The time that one rank spends on the trials and audits of all ways.
@@ -156,7 +159,12 @@ class _Attributes:
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         tables = map(vars, modules)
-        found = [(table, key) for table in tables for key, value in table.items() if type(value) in _SETTINGS]
+        found = [
+            (table, key)
+            for table in tables
+            for key, value in table.items()
+            if type(value) in _SETTINGS and key != _CURRENT_HOOK
+        ]
         self._tables = [table for table, _ in found]
         self._keys = [key for _, key in found]
         self._values = [table[key] for table, key in found]
