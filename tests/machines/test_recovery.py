@@ -204,6 +204,7 @@ def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_pat
             pool.serving.wait()
         assert [process.wait(60) for process in machines] == [0, 0]
         assert all("done: training was stopped" in pool.output(disk) for disk in "ab")
+        assert all("The model so far goes to" in pool.output(disk) for disk in "ab")
         assert pool.saved_steps(is_complete=True) == 0 < pool.saved_steps(is_complete=False) < script.STEPS
     (tmp_path / "slow").unlink()
     with Pool(tmp_path) as pool, paceline.serve(resume=pool.folder) as serving:

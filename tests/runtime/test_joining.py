@@ -132,7 +132,7 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
         assert code == 0
         greeting, *warnings, last = said.splitlines(keepends=True)
         assert greeting + last == joined(served, 0, 1).replace("done: ", "done: training was stopped, and ")
-        (stopped,) = (line for line in warnings if "the run was stopped on the serving machine" in line)
+        (stopped,) = (line for line in warnings if "stopped on the machine that started it" in line)
         warnings.remove(stopped)
         if warnings:  # A newcomer can leave an epoch's last step with fewer batches than workers.
             (warning,) = warnings

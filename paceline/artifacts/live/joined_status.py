@@ -40,7 +40,8 @@ class JoinedStatus:
         """Print the last line of a process whose script has ended."""
         weights = f"The final weights go to {run_name}/model.safetensors in the server's runs folder"
         if self.is_pooled:
-            weights = f"The model goes to {run_name}/model.safetensors in the first machine's runs folder"
+            model = "The model so far" if is_interrupted or is_stopped else "The model"
+            weights = f"{model} goes to {run_name}/model.safetensors in the first machine's runs folder"
         if is_interrupted:
             ending = f"Ctrl-C or `paceline stop` has ended {'training' if self.is_pooled else 'this worker'} early"
         else:

@@ -14,7 +14,7 @@ RANK_ZERO_MISSING = (
     "worker. The run folder has the final weights, in model.safetensors"
 )
 STOPPED_EARLY = (
-    "the run was stopped on the serving machine, so training ends early. "
+    "the run was stopped on the machine that started it, so training ends early. "
     "If the script's code after its training loop still runs, it sees a partly trained model"
 )
 
