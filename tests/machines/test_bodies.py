@@ -2,6 +2,7 @@
 
 import logging
 import queue
+import types
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
-from paceline.parallel.divided import audits, bodies
+from paceline.parallel.divided import audits, bodies, division, mixing
 from paceline.parallel.sharing import audit_schedule, outputs
 from tests.support.ways import run_way
 
@@ -95,9 +96,8 @@ def divide(make, step_of=None, **constants):
         (handler := logging.Handler(logging.WARNING)).emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
         for name, value in constants.items():
-            setattr(
-                next(each for each in (audits, bodies, outputs, audit_schedule) if hasattr(each, name)), name, value
-            )
+            modules = audits, bodies, division, outputs, audit_schedule
+            setattr(next(each for each in modules if hasattr(each, name)), name, value)
         drained(computed)
         return fit(make, split, step_of), set(drained(computed)), drained(warnings)
 
@@ -278,6 +278,20 @@ def test_an_own_mean_is_divided_only_where_joining_is_costly(cheap_bytes):
 
     rows, _ = assert_exact(lambda: Model(rest), CHEAP_BYTES=cheap_bytes)
     assert rows == ([{6, 109}, {3, 109}] if cheap_bytes else [{6, 106}, {3, 103}])
+
+
+def test_an_own_mean_is_divided_if_the_models_own_code_is_slow(monkeypatch):
+    seconds = queue.SimpleQueue()
+    monkeypatch.setattr(mixing, "time", types.SimpleNamespace(perf_counter=seconds.qsize))
+
+    def rest(model, hidden, batch):
+        seconds.put(1)
+        if is_real_pass():
+            computed.put(100 + len(hidden))
+        return F.cross_entropy(hidden.mT, batch["found"].long())
+
+    rows, _ = assert_exact(lambda: Model(rest), MAX_OWN_S=division.MAX_OWN_S)
+    assert rows == [{6, 106}, {3, 103}]
 
 
 def test_a_squeezed_output_is_divided_in_one_piece():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import importlib
+import math
 import multiprocessing
 import os
 import socket
@@ -21,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from paceline.config.parallel import Parallel, parse
+from paceline.parallel.divided import division
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import audit_schedule
@@ -111,6 +113,7 @@ def _run_rank(
     os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
     torch.set_num_threads(1)
     audit_schedule.TIME_SHARE = 0  # The later audits follow the clock, and would change what a test counts.
+    division.MAX_OWN_S = math.inf  # A busy host would make a model's own code look slow, and get it divided.
     try:
         if inboxes is None:
             mesh = TorchMesh(split, rank, dist.FileStore(f"{folder}/store", split.ranks), torch.device("cpu"))
