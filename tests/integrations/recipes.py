@@ -82,6 +82,16 @@ def load_base(folder: Path, recipe: Recipe) -> Any:
     return AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=dtype, device_map="cpu")
 
 
+def keep_training_layout(model: Any) -> None:
+    """Keep the 4-bit layers of a plain script trainable after an evaluation, as paceline does for a worker.
+
+    On a CPU with AVX512-BF16, bitsandbytes repacks their weights for an inference kernel and does not unpack them.
+    """
+    for layer in model.modules():
+        if isinstance(layer, bitsandbytes.nn.Linear4bit):
+            layer.support_avx512bf16_for_cpu = False
+
+
 def examples(count: int) -> list[dict[str, list[int]]]:
     generator = torch.Generator().manual_seed(count)
     lengths = torch.randint(4, 13, (count,), generator=generator).tolist()
@@ -127,6 +137,8 @@ class AfterStep(TrainerCallback):
 def fine_tune(recipe: Recipe, base: Path, out: Path, worker: Any = None, after_step: Any = lambda: None) -> Any:
     """Train, save the adapter in `out`, and return the model, and its losses with Trainer's count of operations."""
     model = load_base(base, recipe)
+    if worker is None:
+        keep_training_layout(model)
     options = {"use_reentrant": recipe.checkpointing == "reentrant"}
     if recipe.prepares_for_kbit:
         model = prepare_model_for_kbit_training(model, bool(recipe.checkpointing), options)
