@@ -622,11 +622,12 @@ def test_dropout_differs_between_passes_and_repeats_with_the_random_state():
 
 def test_a_compiled_model_stays_compiled():
     def run(mesh, split):
-        runs = Counter()
+        Probe.counts.clear()
 
+        # Once Lightning is imported, the model keeps its backend, so a counter in this closure would be its state.
         def backend(graph, _):
             operations = {getattr(node.target, "__name__", "") for node in graph.graph.nodes}
-            return lambda *args: [runs.update(operations), graph(*args)][1]
+            return lambda *args: [Probe.counts.update(operations), graph(*args)][1]
 
         model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
         split, compiled = split(model), torch.compile(model, backend=backend)
@@ -634,7 +635,7 @@ def test_a_compiled_model_stays_compiled():
             compiled(torch.ones(1, WIDTH)).sum().backward()
         split.finish_gradients()
         assert model[2].bias.grad.item() == 6
-        return runs["tanh"], runs["linear"]
+        return Probe.counts["tanh"], Probe.counts["linear"]
 
     assert on_machines("turns", run) == [(3, 3), (3, 3)]
 
