@@ -1,6 +1,7 @@
 """Automatic codecs with parameter servers. Times are dictated, so that no choice depends on the machine's speed."""
 
 import itertools
+import time
 
 import pytest
 import torch
@@ -18,6 +19,7 @@ from paceline.log import notice
 from paceline.model.layout import Chunk
 from paceline.protocol import messages as m
 from paceline.runtime.launch.threads import launch_threads
+from paceline.runtime.server.shard_driver import ShardDriver
 from tests.support.raw_events import read_all
 
 STEPS, SHAPE = 12, (2, 64, 128)
@@ -94,6 +96,23 @@ def test_changes_lose_no_gradient_and_keep_the_replicas_equal(tmp_path, slow_ran
     said = capfd.readouterr().err
     assert said.count("worker 1 exchanges gradients and weights with") == len(list(itertools.groupby(CHOICES)))
     assert ("the servers send weights with 2 bits" in said) == (0 not in ranks)
+
+
+def test_a_request_that_overtakes_the_end_of_an_update_costs_no_exact_transfer(tmp_path, slow_ranks, monkeypatch):
+    """A worker has its weights before the server has closed the update, and may ask for a codec at once."""
+    continue_update = ShardDriver._continue_update
+    turns = itertools.count(1)
+
+    def linger(self, updating):
+        time.sleep(0.001)
+        if next(turns) % 20 == 0:  # The server reads its links between these turns.
+            continue_update(self, updating)
+
+    monkeypatch.setattr(ShardDriver, "_continue_update", linger)
+    run = launch_threads(lambda w: descend(w, {}), codec="adaptive", workers=2, link="unix", runs=tmp_path)
+    sizes = bytes_by_step(run, "bytes_in")
+    assert sizes[1] < sizes[-1] / 4
+    assert error_of(run) < 1e-4
 
 
 def test_half_precision_weights_follow_an_edit_and_a_rejoin(tmp_path, slow_ranks):

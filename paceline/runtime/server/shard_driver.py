@@ -126,6 +126,7 @@ class ShardDriver:
         self._pool = BufferPool()
         self._orders: deque[shards.Command] = deque()
         self._updating: ActiveUpdate | None = None
+        self._codec_requests: deque[tuple[Link, m.UseCodec]] = deque()
         self._apply_s = 0.0
         self._busy_from_s: float | None = None
 
@@ -187,25 +188,40 @@ class ShardDriver:
             case m.PullRows():
                 self._rows.request(link, message, payload)
             case m.UseCodec() if self._follows_workers:
-                self._use_codec(peer, message)
-                link.send(m.UseCodec(message.codec, {}))
+                self._check_weights_codec(message.codec)
+                self._codec_requests.append((link, message))
+                self._answer_codec_requests()
 
     @property
     def _follows_workers(self) -> bool:
         """Whether the workers choose the codec of the returned weights during the run."""
         return (self._job.autotune or self._job.codec == "adaptive") and self._job.codec_down == "none"
 
+    def _check_weights_codec(self, name: str) -> None:
+        """Raise FrameError for an unsuitable codec, which must close the worker's link and not fail a later update."""
+        if name not in BITS:
+            raise FrameError(f"weights cannot be compressed with {name!r}")
+        self._codecs.named(name)
+
+    def _answer_codec_requests(self) -> None:
+        """Serve the waiting requests, unless an update is changing the weights that their hashes describe.
+
+        A worker gets its last chunk before the update has ended here, so its request may arrive in between.
+        """
+        while self._codec_requests and self._updating is None:
+            link, message = self._codec_requests.popleft()
+            if not link.closed:
+                self._use_codec(link.peer, message)
+                link.send(m.UseCodec(message.codec, {}))
+
     def _use_codec(self, peer: Peer, message: m.UseCodec) -> None:
         """Note the codec that a worker asks for, and the reference copies that it has made from its own weights."""
-        if message.codec not in BITS:
-            raise FrameError(f"weights cannot be compressed with {message.codec!r}")
-        self._codecs.named(message.codec)  # An unknown name must close this link, and not fail a later update.
         peer.codec = message.codec
         self._choose_weights_codec()
         for chunk in self._store.chunks:
             if (digest := message.hashes.get(chunk.index)) is not None:
                 peer.held.pop(chunk.index, None)
-                if self._deltas is not None and self._deltas.covers(chunk) and self._updating is None:
+                if self._deltas is not None and self._deltas.covers(chunk):
                     self._loop.run_blocking(self._deltas.recognise, chunk, digest, peer.held)
 
     def _choose_weights_codec(self) -> None:
@@ -374,6 +390,7 @@ class ShardDriver:
             self._store.remember(worker, order.optimizer_index)
         self._updating = None
         self._rows.answer()
+        self._answer_codec_requests()
 
     def _recipients(self, workers: Sequence[int]) -> Recipients:
         """Stop borrowing these workers' gradient memory, and number a new transfer for each."""
