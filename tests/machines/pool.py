@@ -69,6 +69,16 @@ class Pool(contextlib.ExitStack):
     def release(self, step):
         (self.root / f"hold-{step}").unlink()
 
+    def release_when_saved(self, *steps, timeout_s=WAIT_S):
+        """Release each of these steps once the checkpoint of the update before it is written.
+
+        A checkpoint is postponed while the previous one is being written. These holds keep the next one at its update,
+        however slow the disk is.
+        """
+        for step in steps:
+            wait_for(lambda step=step: self.saved_steps(is_complete=False) == step - 1, timeout_s)
+            self.release(step)
+
     def saved_steps(self, is_complete):
         """Return the update of the newest complete or pending checkpoint, or 0."""
         numbers = checkpoint_folder.committed(self.folder)[:1]

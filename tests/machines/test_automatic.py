@@ -55,9 +55,10 @@ def test_joined_machines_leave_one_by_one_and_an_idle_one_may_die(tmp_path, alon
 
 
 def test_an_idle_machine_returns_when_the_leader_is_replaced(tmp_path, alone):
-    with Pool(tmp_path, holds=[7]) as pool:
+    with Pool(tmp_path, holds=[4, 7]) as pool:
         pool.serve({"tour": "ALONE"}, automatic=True, save_every=3)
         processes = {disk: pool.join(disk) for disk in "ab"}
+        pool.release_when_saved(4)
         (leader,) = pool.wait_at(7, machines=1)
         wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
         (disk,) = (disk for disk, process in processes.items() if process.pid == leader)
@@ -86,9 +87,10 @@ def test_an_idle_machine_returns_after_sigterm_on_the_leader(tmp_path, alone):
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_preempted_idle_machine_joins_again_without_disturbing_the_run(tmp_path, alone, restarts):
-    with Pool(tmp_path, holds=[7]) as pool:
+    with Pool(tmp_path, holds=[4, 7]) as pool:
         pool.serve({"tour": "ALONE"}, automatic=True, save_every=3)
         processes = {disk: pool.join(disk) for disk in "ab"}
+        pool.release_when_saved(4)
         (leader,) = pool.wait_at(7, machines=1)
         leading, idle = sorted(processes, key=lambda disk: processes[disk].pid != leader)
         wait_for(lambda: "machine 1 is idle" in pool.output(idle) and pool.saved_steps(is_complete=False) == 6)

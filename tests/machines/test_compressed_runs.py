@@ -63,10 +63,10 @@ def test_a_kill_and_a_resume_give_the_same_bits_near_the_exact_result(tmp_path, 
     exact = fit().state_dict()
     assert 0 < distance(uninterrupted, exact) < 0.25 * distance(fit(omits=range(STEPS)).state_dict(), exact)
 
-    (tmp_path / "hold-5").touch()
-    pool = Pool(tmp_path)
+    pool = Pool(tmp_path, holds=[3, 5])
     args |= {"gates": str(tmp_path)}
     running = in_background(launch, tmp_path, args, name="run", save_every=2, on_failure="restart", **settings)
+    pool.release_when_saved(3)
     pid = pool.wait_at(5)[1]
     wait_for(lambda: pool.saved_steps(is_complete=True) == 4)
     os.kill(pid, signal.SIGKILL)

@@ -67,9 +67,10 @@ def test_a_script_joins_with_two_devices_and_prints_once(tmp_path):
 
 
 def test_two_hosts_with_a_spare_device_outlast_a_killed_process(tmp_path):
-    with Hosts(tmp_path, holds=[7]) as hosts:
+    with Hosts(tmp_path, holds=[3, 5, 7]) as hosts:
         hosts.serve(machines=3, save_every=2)
         processes = [hosts.offer(disk) for disk in "ab"]
+        hosts.release_when_saved(3, 5, timeout_s=EXIT_S)
         pid = hosts.wait_at(7, machines=3, timeout_s=EXIT_S)[1]
         wait_for(lambda: hosts.saved_steps(is_complete=False) == 6)
         os.kill(pid, signal.SIGKILL)

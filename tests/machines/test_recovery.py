@@ -41,9 +41,10 @@ def restarts(pool):
 
 
 def test_a_killed_machine_resumes_from_its_own_disk(tmp_path, uninterrupted):
-    with Pool(tmp_path, holds=[7]) as pool:
+    with Pool(tmp_path, holds=[3, 5, 7]) as pool:
         pool.serve(RANDOM, save_every=2)
         machines = {disk: pool.join(disk) for disk in "ab"}
+        pool.release_when_saved(3, 5)
         pid = pool.wait_at(7)[0]
         wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
         disk = next(disk for disk, process in machines.items() if process.pid == pid)
@@ -71,9 +72,10 @@ def test_dropped_links_only_pause_training(tmp_path, uninterrupted):
 
 
 def test_a_spare_machine_leaves_the_place_to_one_that_returns_with_its_disk(tmp_path, uninterrupted):
-    with Pool(tmp_path, holds=[7]) as pool:
+    with Pool(tmp_path, holds=[3, 5, 7]) as pool:
         pool.serve(RANDOM, save_every=2)
         near, far = pool.join("near", is_far=False), pool.join("far")
+        pool.release_when_saved(3, 5)
         pool.wait_at(7)
         spare = pool.join("spare")
         wait_for(lambda: "spare: " in pool.output("spare") and pool.saved_steps(is_complete=False) == 6)
@@ -92,13 +94,14 @@ def test_a_spare_machine_leaves_the_place_to_one_that_returns_with_its_disk(tmp_
 
 
 def test_a_replacement_starts_from_the_newest_complete_copy(tmp_path, uninterrupted):
-    with Pool(tmp_path, holds=[3, 7]) as pool:
+    with Pool(tmp_path, holds=[3, 5, 7]) as pool:
         pool.serve(RANDOM, save_every=2)
         near, far = pool.join("near", is_far=False), pool.join("far")
         pool.wait_at(3)
         wait_for(lambda: pool.saved_steps(is_complete=True) == 2)
         (tmp_path / "far" / script.NO_UPLOADS).touch()
         pool.release(3)
+        pool.release_when_saved(5)
         pool.wait_at(7)
         wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
         far.kill()
@@ -215,9 +218,10 @@ def test_a_checkpoint_of_ctrl_c_resumes_before_it_has_reached_the_server(tmp_pat
 
 
 def test_launched_machines_restart_from_a_checkpoint_when_one_is_killed(tmp_path, uninterrupted):
-    (tmp_path / "hold-5").touch()
-    pool, args = Pool(tmp_path), RANDOM | {"gates": str(tmp_path)}
+    pool = Pool(tmp_path, holds=[3, 5])
+    args = RANDOM | {"gates": str(tmp_path)}
     running = in_background(launch, tmp_path, args, name="run", save_every=2, on_failure="restart")
+    pool.release_when_saved(3)
     pid = pool.wait_at(5)[1]
     wait_for(lambda: pool.saved_steps(is_complete=True) == 4)
     os.kill(pid, signal.SIGKILL)

@@ -69,9 +69,10 @@ def test_any_order_equals_one_process(ranks, is_tied):
 
 def test_a_model_that_starts_in_stages_is_reordered_and_resumes_from_its_stage_files(tmp_path):
     flags = "--memory", "20MB"  # The weights, gradients and optimizer state take 26 MB.
-    with Pool(tmp_path, holds=[7]) as pool:
+    with Pool(tmp_path, holds=[4, 7]) as pool:
         pool.serve({"tour": "PERMUTED", "ballast": 200_000}, machines=3, automatic=True, save_every=3)
         processes = {disk: pool.join(disk, *flags) for disk in "abc"}
+        pool.release_when_saved(4)
         pid = pool.wait_at(7, machines=3)[2]
         wait_for(lambda: pool.saved_steps(is_complete=False) == 6)
         os.kill(pid, signal.SIGKILL)

@@ -68,6 +68,18 @@ def test_automatic_checkpoints_take_between_1_and_2_percent_of_the_time(capture_
         assert 0.01 < (capture_s + write_s) / (later - earlier) < 0.02
 
 
+def test_a_checkpoint_is_postponed_while_the_previous_one_is_written():
+    run = Served()
+    run.state.checkpoints.every_updates = 2
+    run.state.checkpoints.automatic = None
+    assert [len(sent(run.step(1.0), m.CheckpointDue)) for _ in range(2)] == [0, 1]
+    run.say(0, m.StateCaptured(0))
+    assert not any(sent(run.step(1.0), m.CheckpointDue) for _ in range(3))
+    for member in None, 0:
+        run.say(member, m.CheckpointSaved(0))
+    assert [len(sent(run.step(1.0), m.CheckpointDue)) for _ in range(2)] == [1, 0]
+
+
 def test_cheap_checkpoints_come_once_a_minute():
     assert due_times(Served(), 3) == [61.0, 121.0, 181.0]
 
