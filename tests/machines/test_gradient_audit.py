@@ -1,13 +1,16 @@
 """An audit compares the gradients of a divided call with those of the whole batch, and rounding raises no alarm."""
 
+import gc
 import logging
 import queue
 import time
+import weakref
 
 import pytest
 import torch
 from torch import nn
 
+from paceline.parallel import trials
 from paceline.parallel.audit import gradients
 from paceline.parallel.divided import bodies, passes
 from paceline.parallel.sharing import audit_schedule, delays
@@ -320,6 +323,29 @@ def test_an_audit_that_fails_on_one_machine_says_so_and_training_goes_on(way, ro
     assert words in warning
     assert warning.endswith("its gradients are not compared with one process's")
     assert_same(weights, make)
+
+
+@pytest.mark.parametrize(("way", "rows"), [("shares", 1), ("pipeline", 2)])
+def test_an_audit_that_runs_out_of_memory_leaves_no_activations_behind(way, rows):
+    audited = queue.SimpleQueue()  # A trial would undo the changes of a list.
+
+    def fail(_):
+        raise torch.OutOfMemoryError("out of memory")
+
+    def tail(_, x, shares):
+        if trials.is_auditing() and len(x) == rows:
+            audited.put(weakref.ref(shares.untyped_storage()))
+            x.register_hook(fail)
+        return x
+
+    def rank(split):
+        gc.disable()
+        fit(routed(tail), split, steps=1)
+        return [audited.get()() is not None for _ in range(audited.qsize())]
+
+    is_alive = [each for found in run_way(way, rank) for each in found]
+    assert is_alive
+    assert not any(is_alive)
 
 
 def accumulating(model, x, _):

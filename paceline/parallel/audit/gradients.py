@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import logging
 import math
 from abc import ABC, abstractmethod
@@ -177,6 +178,7 @@ def find_mismatch(rehearsal: Rehearsal, shared: SharedModel) -> str:
     except Mismatch as mismatch:
         return str(mismatch)
     except _Failed as failure:
+        gc.collect()  # The error's traceback forms a cycle with the activations, and the real pass needs their memory.
         name = type(rehearsal.module).__name__
         reason = "is too large to audit" if is_out_of_memory(failure) else f"cannot be audited ({failure})"
         if shared.mesh.is_leader:

@@ -45,7 +45,8 @@ class Sketch(Struct, array_like=True):
         dense = gradient.detach().to_dense()
         flat = (torch.view_as_real(dense.resolve_conj()) if dense.is_complex() else dense).reshape(-1)
         dtype = torch.promote_types(flat.dtype, torch.float32)
-        projection = _projection(flat.device, dtype)
+        used_rows = math.ceil(len(flat) / COLUMNS)
+        projection = _projection(dtype)[:, :used_rows].to(flat.device)
         values = torch.zeros(PROJECTIONS, COLUMNS, dtype=dtype, device=flat.device)
         squares = values.new_zeros(1)
         for chunk in flat.split(CHUNK_ROWS * COLUMNS):
@@ -67,10 +68,13 @@ NO_GRADIENT = Sketch([0.0] * (PROJECTIONS * COLUMNS), 0.0, 0)
 
 
 @functools.cache
-def _projection(device: torch.device, dtype: torch.dtype) -> Tensor:
-    """NumPy draws the same numbers on every machine. Their variance makes a sketch as long as its gradient."""
+def _projection(dtype: torch.dtype) -> Tensor:
+    """Return the projection on the CPU, where it takes no room from the steps after an audit.
+
+    NumPy draws the same numbers on every machine. Their variance makes a sketch as long as its gradient.
+    """
     numbers = np.random.default_rng(0).standard_normal((PROJECTIONS, CHUNK_ROWS)) / math.sqrt(PROJECTIONS)
-    return torch.from_numpy(numbers).to(dtype).to(device)
+    return torch.from_numpy(numbers).to(dtype)
 
 
 def add_up(by_rank: Iterable[Sketches]) -> dict[str, Sketch]:
