@@ -35,6 +35,16 @@ class ForwardWrapper:
         return functools.partial, (self.__wrapped__,)
 
 
+def inherit_forward(module: nn.Module) -> None:
+    """Keep the `forward` of a module's former class, after the module has been given a generated subclass.
+
+    Transformers gives every subclass of a layer a new `forward`, and checkpoints only in that one. A wrapper from
+    before the change calls the former one, so the layer would silently keep all of its activations.
+    """
+    if "forward" in vars(type(module)):
+        del type(module).forward
+
+
 def remove_wrappers(model: nn.Module) -> None:
     """Undo the wrappers of an earlier run in this process, such as those of `precision` and `recompute`."""
     for module in model.modules():

@@ -47,6 +47,29 @@ def lora():
     return get_peft_model(gpt2(), LoraConfig(task_type="CAUSAL_LM", r=3, fan_in_fan_out=True))
 
 
+@pytest.mark.parametrize("settings", [{}, {"recompute": 1}, {"precision": "bf16"}], ids=str)
+@pytest.mark.parametrize("parallel", ["pipeline=2", "fsdp=2", "tensor=2", "fsdp=2,pipeline=2"])
+def test_a_model_s_own_checkpointing_stays_on_in_blocks_with_a_new_class(parallel, settings):
+    def rank(mesh):
+        model = llama()
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+        calls = []
+        for layer in model.model.layers:
+            layer.input_layernorm.register_forward_pre_hook(lambda module, _: calls.append(module))
+        job = Job(parallel=parallel, **settings)
+        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1.0)
+        for _ in range(2):  # The first step includes trials.
+            calls.clear()
+            model(batch(0), labels=batch(0)).loss.backward()
+            split.finish_gradients()
+        with_backward = len(calls)
+        calls.clear()
+        model(batch(0), labels=batch(0))
+        assert with_backward == 2 * len(calls) > 0
+
+    run_ranks(parallel, rank)
+
+
 @pytest.mark.parametrize(
     ("build", "parallel"),
     [

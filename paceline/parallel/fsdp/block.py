@@ -14,6 +14,7 @@ from torch.distributed.utils import _apply_to_tensors
 
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.parallel.forward_wrapper import inherit_forward
 from paceline.parallel.fsdp.collectives import Collectives
 from paceline.parallel.fsdp.gathered import (
     WriteGuard,
@@ -58,6 +59,7 @@ class ShardedBlock:
         module.register_forward_hook(self._after_forward)  # runs before PyTorch's hook
         ignored = set(module.parameters()) - {slot.parameter for slot in slots}
         self.module = cast(Any, fully_shard(module, mesh=mesh, reshard_after_forward=True, ignored_params=ignored))
+        inherit_forward(module)
         module.register_forward_pre_hook(self._before_forward, with_kwargs=True)  # runs after PyTorch's hook
         module.register_forward_pre_hook(self._initialize, prepend=True)
         self.module.set_custom_all_gather(_Comm(self._all_gather))

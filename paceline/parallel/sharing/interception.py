@@ -12,7 +12,7 @@ from torch import nn
 
 from paceline.errors import ModelError
 from paceline.parallel.blocks import has_forward
-from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.parallel.forward_wrapper import ForwardWrapper, inherit_forward
 from paceline.parallel.sharing.placement import Unit
 from paceline.parallel.state_dicts import COPY_FIX
 from paceline.parallel.whole.scope import using_shards
@@ -165,6 +165,7 @@ class Interceptor:
             "__reduce__": self.__reduce__,
         }
         unit.module.__class__ = type(original.__name__, (original,), members)
+        inherit_forward(unit.module)
         self._classes[unit.module] = original, type(unit.module)
 
 
