@@ -99,11 +99,15 @@ class AutoCodec:
             slices_s = terms_s if len(by_member) > 2 else 0.0
             late_s = 0.0 if codec == "none" and self._overlaps_exact_sums else slices_s
             early_s = terms_s + slices_s - late_s
-            step_s = late_s + max(each.compute_s + max(0.0, early_s - each.overlap_s) for each in by_member)
+            step_s = late_s + max(each.compute_s + self.exposed_s(early_s, each.overlap_s) for each in by_member)
             if nbytes < exact_bytes:
                 step_s += sums * exact_bytes * CODING_S_PER_BYTE
             found[codec] = step_s
         return found
+
+    def exposed_s(self, early_s: float, overlap_s: float) -> float:
+        """Return how long the traffic that begins during the backward pass outlasts it. It takes `early_s` in all."""
+        return max(0.0, early_s - overlap_s)
 
 
 def describe(codec: str) -> str:

@@ -8,6 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.codecs.sums import RESIDUAL_DTYPE
+
 Key = tuple[int, int]
 """The index of a tensor or a bucket, and the number of its slice."""
 
@@ -53,6 +55,18 @@ class Residuals:
         """Forget all residuals, which loses one step's rounding error."""
         self._committed = {}
         self._pending = {}
+
+    def clear_unless(self, condition: Tensor) -> None:
+        """Forget all residuals unless a boolean scalar is true. The host does not wait for an accelerator's scalar."""
+        if condition.is_cpu:
+            if not condition:
+                self.clear()
+            return
+        for residuals in (self._committed, self._pending):
+            for device in {each.device for each in residuals.values()}:
+                keys = [key for key, each in residuals.items() if each.device == device]
+                kept = torch._foreach_mul([residuals[key] for key in keys], condition.to(device, RESIDUAL_DTYPE))
+                residuals.update(zip(keys, kept, strict=True))
 
     def _take_pending(self, indices: Container[int] | None) -> dict[Key, Tensor]:
         keys = [key for key in self._pending if indices is None or key[0] in indices]

@@ -68,6 +68,8 @@ class CompressedSum:
         self._residuals = residuals
         self._buckets: list[SentBucket] = []
         self._exact: list[tuple[Sequence[Tensor], Tensor]] = []
+        self._slices: list[tuple[SentBucket, Tensor, Tensor]] = []
+        """For each bucket, the payload of this member's averaged slice, and those of the other members."""
 
     def send(self, terms: Sequence[Term]) -> None:
         """Compress a bucket on its device, and start to exchange it. This does not wait for the device."""
@@ -94,6 +96,13 @@ class CompressedSum:
 
     def average(self, weights: Sequence[float]) -> None:
         """Overwrite all gradients with their averages, and propose the new residuals. `weights` are by rank."""
+        self.begin_average(weights)
+        if self._group.size != 2:
+            self._group.finish()
+        self.end_average(weights)
+
+    def begin_average(self, weights: Sequence[float]) -> None:
+        """Do the first half of `average`. Among more than two members, it starts to exchange the averaged slices."""
         shares = [weight / sum(weights) for weight in weights]
         if self._group.size == 2:
             for bucket in self._buckets:
@@ -101,15 +110,21 @@ class CompressedSum:
                 own.mul_(shares[self._group.rank])
                 self._store(bucket, self._add(own, bucket.received, shares))
         else:
-            self._average_slices(shares)
+            self._send_slices(shares)
+
+    def end_average(self, weights: Sequence[float]) -> None:
+        """Do the second half of `average`, after `group.finish`."""
+        for bucket, payload, received in self._slices:
+            payloads = list(received)
+            payloads.insert(self._group.rank, payload)
+            self._store(bucket, torch.cat([sums.decode(self._codec, each, len(bucket.own)) for each in payloads]))
         for gradients, total in self._exact:
             total.mul_(1 / sum(weights))
             torch._foreach_copy_(list(gradients), total.split([len(each) for each in gradients]))
 
-    def _average_slices(self, shares: Sequence[float]) -> None:
+    def _send_slices(self, shares: Sequence[float]) -> None:
         rank = self._group.rank
         size = self._group.size
-        gathered = []
         for bucket in self._buckets:
             # This member's term of its own slice is never compressed, so the residual there holds the error of the
             # average instead. It counts with a fixed share, so that all of it returns whatever the weights are.
@@ -118,13 +133,8 @@ class CompressedSum:
             own = carried.add_(gradient.mul_(shares[rank]))
             average = self._add(own, bucket.received, shares)
             payload = sums.encode(self._codec, average)
-            gathered.append((payload, self._exchange(payload.expand(size - 1, -1))))
+            self._slices.append((bucket, payload, self._exchange(payload.expand(size - 1, -1))))
             bucket.residual.view(size, -1)[rank].copy_(average.mul_(size))  # `encode` has left the error there.
-        self._group.finish()
-        for bucket, (payload, received) in zip(self._buckets, gathered, strict=True):
-            payloads = list(received)
-            payloads.insert(rank, payload)
-            self._store(bucket, torch.cat([sums.decode(self._codec, each, len(bucket.own)) for each in payloads]))
 
     def _join(self, terms: Sequence[Term], residuals: Sequence[Tensor | None]) -> Tensor:
         """Return a new bucket. For more than two members, it is padded to equal slices of whole blocks."""

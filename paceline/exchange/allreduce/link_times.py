@@ -115,6 +115,12 @@ class RowGather:
         return rows
 
 
+def has_wait_changed(wait_s: float, earlier_wait_s: float, compute_s: float) -> bool:
+    """Return whether the waits for two sums differ by so much that the link may have changed."""
+    shorter_s, longer_s = sorted([wait_s, earlier_wait_s])
+    return longer_s > 1.5 * shorter_s + 0.1 * compute_s
+
+
 class LinkProbe:
     """Measures a link that does not show its traffic, by timing extra sums. All members make the same calls."""
 
@@ -128,9 +134,7 @@ class LinkProbe:
     def s_per_byte(self, wait_s: float, compute_s: float) -> float:
         """Return the link's time for each byte of a sum, given a step's times. Raises GroupBroken."""
         self._age += 1
-        shorter_s, longer_s = sorted([wait_s, self._wait_s])
-        has_changed = longer_s > 1.5 * shorter_s + 0.1 * compute_s
-        if has_changed or self._age >= PROBE_EVERY:
+        if has_wait_changed(wait_s, self._wait_s, compute_s) or self._age >= PROBE_EVERY:
             self._s_per_byte = self._measure()
             self._wait_s = wait_s
             self._age = 0

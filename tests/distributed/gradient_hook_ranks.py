@@ -1,0 +1,296 @@
+"""One of three ranks, which trains every case of `test_gradient_hook.py` under DDP and saves what it has seen.
+
+Usage: python -m tests.distributed.gradient_hook_ranks RANK FOLDER
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import logging
+import math
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils import backend_registration
+
+from paceline.distributed import gradient_hook
+from paceline.distributed.gradient_hook import compress_gradients
+from paceline.errors import PacelineError
+from paceline.exchange.allreduce.link_times import LinkProbe, StepTimer, StepTimes
+
+Gradients = dict[str, Tensor]
+
+STEPS = 8
+SHAPES = {"large": (40, 130), "tiny": (7, 33), "bias": (40,), "last": (30, 100)}
+"""The gradients of "tiny" are a millionth of the others, so a scale that it shared would round them to zero."""
+
+SETTINGS: dict[str, dict[str, Any]] = {
+    "default": {},
+    "bucket views": {"gradient_as_bucket_view": True},
+    "unused parameters": {"find_unused_parameters": True},
+    "static graph": {"static_graph": True},
+}
+CODECS = ("16bit", "8bit", "int8", "4bit", "2bit", "1bit", "bf16")
+
+HAS_TEST_DEVICE = hasattr(backend_registration, "_setup_privateuseone_for_python_backend")
+"""PyTorch 2.9 cannot imitate an accelerator, so those cases then run on the CPU."""
+
+
+def local_gradients(rank: int, step: int) -> Gradients:
+    generator = torch.Generator().manual_seed(100 * rank + step)
+    gradients = {name: torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
+    gradients["tiny"] *= 1e-6
+    return gradients
+
+
+class Weights(nn.Module):
+    """A model whose input is its gradient. Parameters that the input lacks are unused."""
+
+    def __init__(self, last_dtype: torch.dtype = torch.float32) -> None:
+        super().__init__()
+        for name, shape in SHAPES.items():
+            dtype = last_dtype if name == "last" else torch.float32
+            self.register_parameter(name, nn.Parameter(torch.zeros(shape, dtype=dtype)))
+
+    def forward(self, gradients: Gradients) -> Tensor:
+        products = [self.get_parameter(name) * each for name, each in gradients.items()]
+        return torch.stack([torch.real(each).sum() for each in products]).sum()
+
+
+def wrap(group: Any, codec: str, module: nn.Module | None = None, **settings: Any) -> DistributedDataParallel:
+    """Return a model that has one bucket at first, and several after DDP has rebuilt them."""
+    model = DistributedDataParallel(module or Weights(), process_group=group, bucket_cap_mb=0.01, **settings)
+    compress_gradients(model, codec)
+    return model
+
+
+def backward(model: DistributedDataParallel, inputs: Any) -> Gradients:
+    """Return the gradients of a pass, and reset them."""
+    model(inputs).backward()
+    found = {name: each.grad.clone() for name, each in model.module.named_parameters() if each.grad is not None}
+    model.zero_grad()
+    return found
+
+
+def train(model: DistributedDataParallel, steps: int = STEPS) -> list[Gradients]:
+    return [backward(model, local_gradients(model.process_group.rank(), step)) for step in range(steps)]
+
+
+def accumulate(group: Any) -> Gradients:
+    model = wrap(group, "8bit")
+    with model.no_sync():
+        model(local_gradients(group.rank(), 0)).backward()
+    return backward(model, local_gradients(group.rank(), 1))
+
+
+def leave_unused(group: Any) -> list[Gradients]:
+    """No rank uses "large" in step 1, and only the first rank uses it in step 2."""
+    model = wrap(group, "4bit", find_unused_parameters=True)
+    inputs = [local_gradients(group.rank(), step) for step in range(3)]
+    del inputs[1]["large"]
+    if group.rank():
+        del inputs[2]["large"]
+    inputs.append({name: torch.zeros(shape) for name, shape in SHAPES.items()})
+    return [backward(model, each) for each in inputs]
+
+
+def overflow(group: Any, name: str, value: float, device: Any = "cpu") -> list[Gradients]:
+    """Two steps at a large loss scale, the third with one bad value on the last rank, and then a zero gradient."""
+    model = wrap(group, "4bit", Weights().to(device))
+    inputs = [{key: 1e4 * each for key, each in local_gradients(group.rank(), step).items()} for step in range(3)]
+    if group.rank() == group.size() - 1:
+        inputs[2][name].view(-1)[-1] = value
+    inputs.append({key: torch.zeros(shape) for key, shape in SHAPES.items()})
+    return [move(backward(model, move(each, device)), "cpu") for each in inputs]
+
+
+def move(gradients: Gradients, device: Any) -> Gradients:
+    return {name: each.to(device) for name, each in gradients.items()}
+
+
+def train_on_device(group: Any, device: Any, books: Any, codec: str) -> dict[str, Any]:
+    waits = [] if books is None else books.waits
+    waits.clear()
+    model = wrap(group, codec, Weights().to(device))
+    found = [backward(model, move(local_gradients(group.rank(), step), device)) for step in range(STEPS)]
+    if books is not None:
+        books.check()
+    return {"steps": [move(each, "cpu") for each in found], "waits": len(waits)}
+
+
+class Lookup(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.table = nn.Embedding(50, 64, sparse=True)
+
+    def forward(self, rows: Tensor) -> Tensor:
+        return (self.table(rows) * torch.linspace(0, 1, 64)).sum()
+
+
+def look_up(group: Any, codec: str) -> Tensor:
+    return backward(wrap(group, codec, Lookup()), torch.tensor([group.rank(), 7]))["table.weight"]
+
+
+def join(group: Any, codec: str) -> list[Gradients]:
+    """Rank r has 2 + r batches."""
+    model = wrap(group, codec)
+    with model.join():
+        return train(model, 2 + group.rank())
+
+
+@contextlib.contextmanager
+def imitated_link(group: Any, slow_steps: int) -> Iterator[None]:
+    """Let the real timer and probe run, and replace their results. The link is fast after `slow_steps`."""
+    read = StepTimer.read
+    measure = LinkProbe._measure
+    steps = 0
+
+    def read_times(timer: StepTimer, nbytes: int, was_early: bool) -> StepTimes:
+        nonlocal steps
+        read(timer, nbytes, was_early)
+        steps += 1
+        compute_s = 1.0 + 0.01 * group.rank()
+        if steps > slow_steps:
+            return StepTimes(compute_s, overlap_s=0.5, wait_s=0.0, s_per_byte=1e-9)
+        return StepTimes(compute_s, overlap_s=0.5, wait_s=100.0, s_per_byte=1e-2)
+
+    def measure_link(probe: LinkProbe) -> float:
+        measure(probe)
+        return 1e-9 if steps > slow_steps else 1e-2
+
+    with mock.patch.object(StepTimer, "read", read_times), mock.patch.object(LinkProbe, "_measure", measure_link):
+        yield
+
+
+def choose(group: Any, codec: str, slow_steps: int) -> dict[str, Any]:
+    logger = logging.getLogger(gradient_hook.__name__)
+    with imitated_link(group, slow_steps), mock.patch.object(logger, "info") as info:
+        steps = train(wrap(group, codec), 12)
+    return {"steps": steps, "lines": [call.args[0] for call in info.call_args_list]}
+
+
+def trace(group: Any) -> list[str]:
+    """Return the order of the collectives and the gradients in a step after DDP has rebuilt its buckets."""
+    model = wrap(group, "4bit")
+    train(model, 2)
+    events = []
+
+    def recording(name: str) -> Any:
+        collective = getattr(dist, name)
+
+        def record(*args: Any, **kwargs: Any) -> Any:
+            events.append(name)
+            return collective(*args, **kwargs)
+
+        return mock.patch.object(dist, name, record)
+
+    for parameter in model.parameters():
+        parameter.register_hook(lambda _: events.append("gradient"))
+    with recording("all_to_all_single"), recording("all_reduce"):
+        train(model, 1)
+    return events
+
+
+def refusal(action: Callable[[], object]) -> str:
+    try:
+        action()
+    except PacelineError as error:
+        return f"{type(error).__name__}: {error}"
+    return ""
+
+
+def refusals(group: Any) -> dict[str, str]:
+    def join_with_fewer_ranks() -> None:
+        model = wrap(group, "8bit")
+        with model.join(divide_by_initial_world_size=False):
+            train(model, 1)
+
+    return {
+        "unknown": refusal(lambda: wrap(group, "4bitt")),
+        "sparsifying": refusal(lambda: wrap(group, "topk:1%")),
+        "number": refusal(lambda: wrap(group, 8)),  # type: ignore[arg-type]
+        "second hook": refusal(lambda: compress_gradients(wrap(group, "8bit"))),
+        "after none": refusal(lambda: compress_gradients(wrap(group, "none"))),
+        "skipped buckets": refusal(lambda: wrap(group, "8bit", skip_all_reduce_unused_params=True)),
+        "join": refusal(join_with_fewer_ranks),
+    }
+
+
+def is_freed(group: Any) -> bool:
+    model = wrap(group, "8bit")
+    train(model, 2)
+    reference = weakref.ref(model)
+    del model
+    gc.collect()
+    return reference() is None
+
+
+def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
+    if group.size() == 1:
+        return {
+            "4bit": train(wrap(group, "4bit")),
+            "auto": train(wrap(group, "auto")),
+            "refusals": refusals(group),
+            "is freed": is_freed(group),
+        }
+    found: dict[Any, Any] = {codec: train(wrap(group, codec)) for codec in ("none", *CODECS)}
+    for name, settings in SETTINGS.items():
+        found[name] = train(wrap(group, "4bit", **settings))
+        found[name, "bfloat16"] = train(wrap(group, "4bit", Weights(torch.bfloat16), **settings))
+    for codec in "none", "4bit":
+        found["complex", codec] = train(wrap(group, codec, Weights(torch.complex64)), 3)
+        found["sparse", codec] = look_up(group, codec)
+    for codec in "8bit", "auto":
+        with imitated_link(group, slow_steps=STEPS):
+            found["join", codec] = join(group, codec)
+            found["device", codec] = train_on_device(group, device, books, codec)
+    found["no_sync"] = accumulate(group)
+    found["unused"] = leave_unused(group)
+    found["overflow", "nan"] = overflow(group, "large", math.nan)
+    found["overflow", "inf"] = overflow(group, "last", math.inf)
+    found["overflow", "bias"] = overflow(group, "bias", -math.inf)
+    found["overflow", "device"] = overflow(group, "large", math.inf, device)
+    found["fast link"] = choose(group, "auto", slow_steps=0)
+    found["slow link"] = choose(group, "adaptive", slow_steps=5)
+    found["trace"] = trace(group)
+    return found
+
+
+def install_device() -> tuple[torch.device, Any]:
+    """Return the imitated accelerator, and its record of the host's waits."""
+    if not HAS_TEST_DEVICE:
+        return torch.device("cpu"), None
+    from tests.devices import fake_device
+
+    return fake_device.install(), fake_device.books
+
+
+def main() -> None:
+    rank = int(sys.argv[1])
+    folder = Path(sys.argv[2])
+    torch.set_num_threads(1)
+    device, books = install_device()
+    store = dist.FileStore(str(folder / "store"), 3)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=3, timeout=timedelta(seconds=120))
+    # The ranks of the pair differ from their global ranks.
+    alone = dist.new_group([0])
+    pair = dist.new_group([1, 2])
+    groups = [dist.group.WORLD, pair if rank else alone]
+    found = {dist.get_world_size(group): run_cases(group, device, books) for group in groups}
+    torch.save(found, folder / f"{rank}.pt")
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
