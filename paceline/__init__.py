@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from paceline import nn
     from paceline.artifacts.run import Run
     from paceline.config.server_placement import Servers, servers
+    from paceline.distributed.gradient_hook import compress_gradients
     from paceline.errors import PacelineError
     from paceline.job import Job
     from paceline.parallel.file_backed import file_backed_parameters
@@ -26,6 +27,7 @@ log.configure()
 
 _HOMES = {
     "compare": "paceline.runtime.compare.runner",
+    "compress_gradients": "paceline.distributed.gradient_hook",
     "file_backed_parameters": "paceline.parallel.file_backed",
     "join": "paceline.runtime.api.join",
     "launch": "paceline.runtime.api.launch",
@@ -61,6 +63,7 @@ __all__ = [
     "Worker",
     "batch",
     "compare",
+    "compress_gradients",
     "file_backed_parameters",
     "join",
     "launch",

@@ -232,6 +232,11 @@ class Job:
     main_process: Literal["auto", "all", "first"] = "auto"
     """On which `machines` a library's `is_main_process`, `is_global_zero` and `should_save` are true. With "first",
     what a program uploads, deletes or logs under them happens once. "auto" is "all" with a hint."""
+    ddp: bool = False
+    """Run a program that is written for torchrun, as `workers` ranks. paceline only starts them and carries their
+    collectives, so the batch, the checkpoints and the result are the program's own."""
+    max_restarts: int = 0
+    """With `ddp`, how often all ranks start again after one has failed or a machine was lost, as under torchrun."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
@@ -361,6 +366,11 @@ class Job:
         return self.save_every == "auto"
 
     @property
+    def names_workers(self) -> bool:
+        """Whether `workers` was given, rather than left to a default."""
+        return bool(vars(self)[_NAMES_WORKERS])
+
+    @property
     def names_save_every(self) -> bool:
         """Whether `save_every` was given, rather than left to the command's default."""
         return bool(vars(self)[_NAMES_SAVE_EVERY])
@@ -464,7 +474,7 @@ def job(base: Job | None = None, **changes: Any) -> Job:
             known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
     base = base or Job()
-    was_named = {"workers": vars(base)[_NAMES_WORKERS], "save_every": base.names_save_every}
+    was_named = {"workers": base.names_workers, "save_every": base.names_save_every}
     kept = {name: getattr(base, name) for name in names if was_named.get(name, True)}
     return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
 

@@ -220,7 +220,9 @@ def _populate(folder: Path, job: Job) -> None:
 
 def _time_and_method(job: Job) -> str:
     kind = "auto" if job.autotune else label(job.when).replace(":", "-").replace(",", "-")
-    return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{'machines' if job.is_pooled else kind}"
+    if job.ddp or job.is_pooled:
+        kind = "ddp" if job.ddp else "machines"
+    return f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{kind}"
 
 
 def _make_numbered(base: Path, stem: str) -> Path:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from paceline.runtime.launch import detach
 
 if TYPE_CHECKING:
+    from paceline.runtime.ddp.launcher import DdpLauncher
     from paceline.runtime.launch.launcher import Launcher
 
 
@@ -34,13 +35,13 @@ def serve(
     return 0
 
 
-def serve_announcer() -> Callable[[Launcher], None]:
+def serve_announcer() -> Callable[[Launcher | DdpLauncher], None]:
     """Return the launcher's `on_ready`. A detached server leaves the printing to the command that started it."""
     from paceline.runtime.api.serve import join_instructions, print_join_command
 
     ready = detach.ReadySignal()
 
-    def report(launcher: Launcher) -> None:
+    def report(launcher: Launcher | DdpLauncher) -> None:
         texts = [join_instructions(launcher, shows_invitation) for shows_invitation in (False, True)]
         ready.send(json.dumps([str(launcher.folder), *texts]))
 

@@ -151,7 +151,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         path = flag[2:].replace("-", "_")
         if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
             path, value = path.removeprefix("no_"), "false"
-        elif path == "offer_project" and not equals:
+        elif path in ("offer_project", "ddp") and not equals:
             value = "true"
         elif not equals:
             value = next(rest, "")

@@ -10,12 +10,14 @@ from cyclopts import Parameter
 
 from paceline.cli.shared import Json, Resume, Sets, plain_console
 from paceline.cli.training import Detach, NewInvitation, job_from_arguments, show_run
+from paceline.errors import JobError
 from paceline.log import notice
 
 if TYPE_CHECKING:
     from paceline.job import Job
+    from paceline.runtime.launch.machine_options import MachineOptions
 
-SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune"}
+SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune", "ddp"}
 """Without one of these, a run has two machines, which keep the program's batch and so its result."""
 
 
@@ -35,17 +37,24 @@ def run(
 
     A program that uses Trainer, accelerate or Lightning needs no change. With --listen 0.0.0.0:7000, this machine is
     one of them, and the others use `paceline join`. Without it, all run here. The default is --machines 2.
+    For a program that is written for torchrun, use --ddp --workers 2.
     """
     from paceline.cli import background
     from paceline.runtime.api.run import program_launcher
     from paceline.runtime.launch.machine_options import MachineOptions
 
     job = _job(job_file, set_ or [], resume)
+    if job.ddp and resume:
+        fix = "start the command again, with the program's own option to resume"
+        raise JobError(f"--resume {resume}: with --ddp, paceline saves no checkpoints", fix)
     if detach:
         flags = {"resume": resume, "new-invitation": new_invitation, "json": json_}
         logs = Path(resume, "log") if resume else Path(job.runs)
         return background.serve(job_file, flags | {"devices": devices, "memory": memory}, set_ or [], logs, "run")
     machine = MachineOptions.parse(memory, "", devices)
+    if job.ddp:
+        _run_ddp(job, machine, json_)
+        return 0
     launcher = program_launcher(job, machine, background.serve_announcer(), resume, new_invitation)
     if job.workers > 1 and not resume:
         notice(f"each worker takes the program's batch, as under DDP, so a step has {job.workers} of them")
@@ -54,6 +63,23 @@ def run(
         shown = os.path.relpath(output) if Path(output).is_relative_to(Path.cwd()) else output
         plain_console().print(f"The program's own output is in {shown}", markup=False, highlight=False, soft_wrap=True)
     return 0
+
+
+def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
+    from paceline.artifacts.events.best_effort_file import to_json
+    from paceline.artifacts.report.summary_tables import print_text
+    from paceline.artifacts.watch.formatting import ranks_summary
+    from paceline.artifacts.watch.monitor import Monitor
+    from paceline.cli import background
+    from paceline.runtime.ddp.launcher import DdpLauncher
+
+    launcher = DdpLauncher(job, machine, background.serve_announcer())
+    launcher.run()
+    finished = Monitor(launcher.folder).complete()
+    if as_json:
+        print(to_json(finished))
+    else:
+        print_text(plain_console(), ranks_summary(finished))
 
 
 def _job(job_file: str, sets: list[str], resume: str) -> Job:

@@ -14,8 +14,8 @@ from paceline.errors import JobError
 def show(folder: str, /, *, json_: Json = False) -> int:
     """Summarise and plot a run. FOLDER is runs/NAME."""
     from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.events.event_types import Arrangement
-    from paceline.artifacts.events.reader import replay
+    from paceline.artifacts.events.event_types import Arrangement, Job
+    from paceline.artifacts.events.reader import last, replay
     from paceline.artifacts.live.progress import CONTROL
     from paceline.artifacts.report import machines, plots, summary_tables
     from paceline.artifacts.report.summary import load_summary
@@ -26,6 +26,11 @@ def show(folder: str, /, *, json_: Json = False) -> int:
         print(to_json(run.summary()) if json_ else run)
         if not json_:
             print(f"picture: {run.plot()}")
+        return 0
+    if (job := last(Path(folder, "events", "launcher.jsonl"), Job)) is not None and job.ddp:
+        from paceline.cli.watch import watch
+
+        watch(folder, once=True, json_=json_)  # Such a run has no steps or metrics to plot.
         return 0
     summary = load_summary(Path(folder))
     if json_:

@@ -31,6 +31,7 @@ GROUPS = {
     ),
     "Local SGD": ("autotune", "every", "outer", "parts", "delay", "mix", "merge"),
     "Large models": ("machines", "parallel", "precision", "recompute"),
+    "Programs written for torchrun": ("ddp", "max_restarts"),
     "Fault tolerance": (
         "on_loss",
         "on_nan",
@@ -73,6 +74,7 @@ FORMS = {
     "parallel": ".KEY VALUE",
     "recompute": " [K]",
     "offer_project": "",
+    "ddp": "",
 }
 """What follows the flag, where its type does not say it."""
 

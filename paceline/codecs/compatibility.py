@@ -20,8 +20,9 @@ def check(job: Any) -> None:
     if not down.exact:
         what = f'codec_down = "{job.codec_down}": its decoding is not bitwise identical on all machines'
         raise JobError(what, 'use "int8" or "int4"')
-    if job.is_pooled and job.has_fixed_codec and not can_sum(codec):
-        what = f'codec = "{job.codec}" with machines = {job.machines}: it cannot compress a sum of gradients'
+    if (job.is_pooled or job.ddp) and job.has_fixed_codec and not can_sum(codec):
+        other = "ddp" if job.ddp else f"machines = {job.machines}"
+        what = f'codec = "{job.codec}" with {other}: it cannot compress a sum of gradients'
         raise JobError(what, 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"')
     if isinstance(job.exchange, backends.Gossip) and job.codec not in ("none", "auto"):
         what = f'codec = "{job.codec}" with via = "{job.via}"'

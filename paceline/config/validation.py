@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import os
 from typing import Any
@@ -16,18 +17,48 @@ MIN_BITS_PER_S = 10_000.0
 RANGES = {
     "workers": (1, 1_000_000), "most_workers": (0, 1_000_000), "lanes": (1, 64), "threads": (0, 4096),
     "accumulate": (1, math.inf), "piece_bytes": (1, math.inf), "keep": (1, math.inf), "batch_size": (0, math.inf),
-    "recompute": (0, math.inf), "machines": (1, 64),
+    "recompute": (0, math.inf), "machines": (1, 64), "max_restarts": (0, math.inf),
 }  # fmt: skip
 MAX_SERVERS = 65_535
 MAX_NAME_BYTES = 255
 
+DDP_SETTINGS = (
+    "ddp", "command", "workers", "max_restarts", "codec", "listen", "advertise", "tls", "network", "offer_project",
+    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s",
+)  # fmt: skip
+"""The settings that apply with `ddp`. The program itself decides what the others would."""
+MAX_DDP_RANKS = 64
+
 
 def check(job: Any) -> None:
     """Raise JobError for the first invalid setting of a Job."""
+    _check_ddp(job)
     _check_ranges(job)
     combinations.require("plain loop", job)
     for step in (_check_local_sgd, job.paths.check, _check_links):
         step(job)
+
+
+def _check_ddp(job: Any) -> None:
+    if not job.ddp:
+        if job.max_restarts:
+            raise JobError(f"max_restarts = {job.max_restarts} without ddp", "add --ddp, or use on_failure")
+        return
+    if not job.command:
+        raise JobError("ddp needs a command", "use `paceline run --ddp --workers 2 -- python train.py`")
+    if job.machines > 1:
+        raise JobError(f"machines = {job.machines} with ddp", f"give the number of ranks as --workers {job.machines}")
+    if job.max_workers > min(job.workers, MAX_DDP_RANKS):
+        count = job.workers if job.workers == job.max_workers else f"{job.workers}:{job.max_workers}"
+        raise JobError(f"workers = {count} with ddp", f"give one number of ranks, up to {MAX_DDP_RANKS}")
+    defaults = type(job)()
+    for each in dataclasses.fields(job):
+        is_changed = getattr(job, each.name) != getattr(defaults, each.name)
+        if is_changed and each.name not in (*DDP_SETTINGS, "most_workers"):
+            key = "on_failure" if each.name == "on_loss" else each.name
+            others = ", ".join(DDP_SETTINGS[2:])
+            fix = f"leave it out, because the program trains and saves by itself. These apply: {others}"
+            raise JobError(f"{key} has no meaning with ddp", fix)
 
 
 def _check_ranges(job: Any) -> None:

@@ -117,6 +117,8 @@ class Job(_Tagged):
     codec: str = "none"
     autotune: bool = False
     machines: int = 1
+    ddp: bool = False
+    workers: int = 0
     lease_s: float | None = 0.0  # JSON stores infinity as None.
 
 
@@ -314,6 +316,19 @@ class Machine(_Tagged):
 
     host: str = ""
     device: str = ""
+
+
+class Rank(Traffic):
+    """A report of one `process` of a run with `ddp`. `protocol.messages.RankReport` describes the fields."""
+
+    rank: int = 0
+    host: str = ""
+    process: str = ""
+    calls: int = 0
+    waited_s: float = 0.0
+    waited_for_s: dict[int, float] = {}
+    call: str = ""
+    missing: list[int] = []
 
 
 class MachineTraffic(_Tagged):
@@ -553,7 +568,8 @@ _TRAINING = msgspec.json.Decoder(
     (Start | Resume | Error | End | Job | Hosts | Again | Prediction)
     | (Loader | Model | Pretrained | Step | Log | Now | Pipeline | Arrangement | RepeatedWork)
     | (Load | Update | Epoch | Plan | Join | Leave | Discard | MissingData | Notice | Cut | CutFailed)
-    | (TrainingStage | Backend | Memory | Progress | Slot | Status | Machine | MachineTraffic | Code | EndedEarly),
+    | (TrainingStage | Backend | Memory | Progress | Slot | Status | Machine | MachineTraffic | Code | EndedEarly)
+    | Rank,
     strict=False,
 )
 _FEDERATED = msgspec.json.Decoder(

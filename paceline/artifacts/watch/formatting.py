@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from paceline.artifacts.watch.snapshot import FIGURES, MemoryState, PipelineState, Snapshot
+from paceline.artifacts.watch.snapshot import FIGURES, MemoryState, PipelineState, RankState, Snapshot
 
 ABOUT_WORKERS = ("worker", "staleness", "sent", "received", "sent_bytes", "received_bytes")
 """The columns and figures that say nothing about machines that form one worker."""
@@ -84,8 +84,35 @@ def tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
     found = {"Workers": workers, "Servers": servers}
     if run.is_pooled:
         found = {"Training": [shown_columns(run, row) for row in workers]}
+    found["Ranks"] = [_rank_row(each, run.is_over) for each in run.ranks]
     found["Memory"] = [_memory_row(run, each) for each in run.memory]
     return {title: rows for title, rows in found.items() if rows}
+
+
+def _rank_row(state: RankState, is_over: bool) -> dict[str, str]:
+    row = {
+        "rank": str(state.rank),
+        "host": state.host,
+        "calls": number(state.calls),
+        "sent": size(state.bytes_out),
+        "received": size(state.bytes_in),
+        "waiting": percent(state.waiting),
+        "most for": "-" if state.waits_most_for is None else f"rank {state.waits_most_for}",
+    }
+    if not is_over:
+        missing = ", ".join(map(str, state.missing))
+        row["now"] = f"waits for rank {missing} at {state.call}" if state.call else "computing"
+    return row
+
+
+def ranks_summary(run: Snapshot) -> str:
+    """Return the closing lines of a run with `ddp`."""
+    lines = [f"The program has finished ({run.settings})."]
+    if run.ranks:
+        seconds = duration(run.figures["training_seconds"])
+        lines[0] += f" Its ranks sent each other {size(run.figures['sent_bytes'])} in {seconds}."
+    lines += [f"{each.title}. {each.evidence} {each.advice}" for each in run.findings]
+    return "\n".join(lines)
 
 
 def _memory_row(run: Snapshot, state: MemoryState) -> dict[str, str]:

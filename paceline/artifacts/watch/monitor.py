@@ -6,8 +6,9 @@ import threading
 import time
 from pathlib import Path
 
+from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.event_log import paths
-from paceline.artifacts.watch import federation, training
+from paceline.artifacts.watch import federation, ranks, training
 from paceline.artifacts.watch.sampled_log import SampledLog
 from paceline.artifacts.watch.snapshot import MAX_METRICS, Snapshot
 from paceline.errors import JobError
@@ -55,6 +56,8 @@ class Monitor:
             if "server" in logs:
                 algorithm = read_toml(self._folder / "federation.toml", "settings file").get("algorithm", "fedavg")
                 run = federation.describe(logs["server"], str(algorithm), time.time())
+            elif (job := logs["launcher"].last(ev.Job)) is not None and job.ddp:
+                run = ranks.describe(logs, job, time.time())
             else:
                 run = training.describe(logs, time.time())
             run.scanning = any(log.is_scanning for log in logs.values())

@@ -211,6 +211,7 @@ function details({ run, tables, pipelines }, axis) {
     run.verdict && html("p", "card", run.verdict),
     Object.entries(pipelines).map((entry, i) => pipeline(entry, run.pipelines[i])),
     run.choice.length ? html("pre", "card", run.choice.join("\n")) : "",
+    tables.Ranks && table("Ranks", tables.Ranks),
     tables.Memory && memory(tables.Memory, run.memory),
     html("div", "charts", run.charts.filter((each) => each.kind === "system").map((each) => chart(each, "", axis))),
     workers && html("div", "row",

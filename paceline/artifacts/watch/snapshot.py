@@ -36,6 +36,28 @@ class WorkerState(Struct):
     bubble: float | None = None
 
 
+class RankState(Struct):
+    """A rank of a run with `ddp`. Its calls and bytes are totals.
+
+    Attributes:
+        waiting: The share of the last `window_s` seconds in which its program has waited for a call.
+        waits_most_for: The rank whose messages it has lacked for longest in that time.
+        call: The call for which it waits now, if any.
+        missing: The ranks whose messages that call still needs.
+    """
+
+    rank: int
+    host: str
+    calls: int
+    bytes_in: int
+    bytes_out: int
+    window_s: float
+    waiting: float
+    waits_most_for: int | None
+    call: str
+    missing: list[int]
+
+
 class ServerState(Struct):
     """A server. `busy` is the share of recent time in which it was not waiting for a message."""
 
@@ -135,6 +157,7 @@ class Snapshot(Struct):
     findings: list[Finding] = []
     verdict: str = "There is too little data for a diagnosis."
     workers: list[WorkerState] = []
+    ranks: list[RankState] = []
     servers: list[ServerState] = []
     memory: list[MemoryState] = []
     pipelines: list[PipelineState] = []

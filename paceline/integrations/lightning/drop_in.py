@@ -41,5 +41,6 @@ def with_strategy(arguments: Mapping[str, Any]) -> dict[str, Any]:
         count = len(given) if isinstance(given, list | tuple) else int(given) if str(given).isdecimal() else 1
         if count > 1:
             what = f"Lightning's {key}={given!r} starts several training processes itself"
-            raise ScriptError(what, f"set {key}=1, and give the number to `paceline run` as --machines or --workers")
+            fix = f"set {key}=1, and give the number to `paceline run` as --machines or --workers. Or add --ddp"
+            raise ScriptError(what, fix)
     return {**arguments, "strategy": _DropInStrategy(workers.adopted_worker("Lightning"))}

@@ -9,6 +9,7 @@ from paceline.protocol.messages.autotune import *
 from paceline.protocol.messages.backend_choice import *
 from paceline.protocol.messages.base import *
 from paceline.protocol.messages.connection import *
+from paceline.protocol.messages.ddp import *
 from paceline.protocol.messages.from_worker import *
 from paceline.protocol.messages.gather import *
 from paceline.protocol.messages.machines import *
@@ -37,7 +38,7 @@ MESSAGES = (
     | Progress | FetchProgress | RunProgress | SendLargeState | LargeState | MachineHello | Roster | Segment | CopyStage
     | StandBy | ProposeBackend | BackendChosen | Mismatch | Version | RelayRequest | RelayReply | Unreachable | Notice
     | RandomStates | UnweightedRows | RunStatus | MachineTraffic | RequestProject | ProjectOffer | ProjectFileChanged
-    | RequestLibraries | Libraries
+    | RequestLibraries | Libraries | NodeState | NodeOrder
 )  # fmt: skip
 
 Compared = Announce | EndPhase | Finished | RandomStates | UnweightedRows

@@ -9,7 +9,7 @@ from msgspec import field
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 13
+PROTOCOL = 14
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 

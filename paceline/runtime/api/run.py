@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.terminal_output import MergedErrors
-from paceline.errors import JobError, ScriptError
+from paceline.errors import JobError
 from paceline.exchange.client.join_handshake import find_leader
 from paceline.job import Job
 from paceline.runtime.check.command.joining import join_check
@@ -53,7 +53,7 @@ def program_launcher(
         JobError, ScriptError: The run cannot start. No process has been started.
     """
     # `paceline join` starts its program sooner without these.
-    from paceline.runtime.api.serve import LISTEN, with_default_saving
+    from paceline.runtime.api.serve import with_default_saving
     from paceline.runtime.launch.launcher import Launcher, check_process_count
     from paceline.runtime.launch.local_programs import LocalPrograms
 
@@ -62,9 +62,9 @@ def program_launcher(
         raise JobError(f"{resume or 'the job'} has no command", fix)
     command.resolve(job.command)
     try:  # Local copies join too.
-        jobs.job(job, listen=job.listen or LISTEN, network="", link="auto")
+        jobs.job(job, listen=job.listen or invitation.LISTEN, network="", link="auto")
     except JobError as error:
-        raise JobError(error.what.replace(f'listen = "{LISTEN}"', "`paceline run`"), error.fix) from None
+        raise JobError(error.what.replace(f'listen = "{invitation.LISTEN}"', "`paceline run`"), error.fix) from None
     places = job.workers * job.machines
     count = (machine.devices or 1) if job.listen else places
     if machine.devices and not (job.listen and count <= places):
@@ -105,12 +105,16 @@ def join_if_command(
             os.environ[invitation.VARIABLE] = str(invited)  # Finding it has removed it, or has prompted for it.
         return False
     job = jobs.job(**table)
+    if job.ddp:
+        _join_ddp(job, invited, own, machine, has_other_flags=bool(split or mirror or rank >= 0))
+        return True
     if split or (rank >= 0 and (job.machines > 1 or machine.devices or not rank)):
         what = f"{', '.join(split) or f'rank = {rank}'} was given, but `paceline run` arranges its machines itself"
         raise JobError(what, "leave it out")
     options = _join_options(job, machine) | {"rank": rank, "mirror": mirror and os.path.abspath(mirror)}
     report_version_differences(invited)
-    job = jobs.job(job, command=_checked_command(job, own))
+    job = jobs.job(job, command=list(own or job.command))
+    command.check_joined(job.command, typed=job.command, is_own=bool(own))
     logger.info("running `%s`", command.shown(job.command))
     assignment = Assignment(str(invited), jobs.to_table(job), is_local=False, options=options)
     supervise = functools.partial(_supervise, count=machine.devices or 1)
@@ -121,18 +125,15 @@ def join_if_command(
     return True
 
 
-def _checked_command(job: Job, own: Sequence[str]) -> list[str]:
-    """Return this machine's `own` command or the job's. Raises ScriptError if it cannot or may not run."""
-    words = list(own or job.command)
-    try:
-        command.resolve(words)
-    except ScriptError as error:
-        fix = "join from a copy of the project's folder, or use `run --offer-project` and `join --fetch`"
-        raise ScriptError(error.what, fix if error.what.startswith("no script") and not own else error.fix) from None
-    if not (own or command.names_python_program(words)):
-        what = "the run's command is not a Python script, module or console command, so it does not start unasked"
-        raise ScriptError(what, f"if you trust it, use `paceline join -- {command.shown(words)}`")
-    return words
+def _join_ddp(
+    job: Job, invited: invitation.Invitation, own: Sequence[str], machine: MachineOptions, has_other_flags: bool
+) -> None:
+    from paceline.runtime.ddp.launcher import join_ddp  # Other runs start their program sooner without it.
+
+    if has_other_flags:
+        raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
+    report_version_differences(invited)
+    join_ddp(job, invited, own, machine)
 
 
 def _supervise(assignment: Assignment, count: int) -> None:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from paceline import job as jobs
 from paceline import signals
@@ -19,12 +19,12 @@ from paceline.artifacts.run import Run
 from paceline.errors import JobError, ScriptError
 from paceline.job import Job
 from paceline.protocol.lifecycle.state_machine import Event
-from paceline.runtime.cluster.invitation import VARIABLE
+from paceline.runtime.cluster.invitation import LISTEN, VARIABLE
 from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.script.loading import Script, parse, stop_loading
 
-LISTEN = "127.0.0.1:0"
-"""By default, only this host can join."""
+if TYPE_CHECKING:
+    from paceline.runtime.ddp.launcher import DdpLauncher
 
 
 class Serving:
@@ -118,12 +118,12 @@ def serve(
     return Serving(server_launcher(job, progress, wait_s, resume=resume, new_invitation=new_invitation, **settings))
 
 
-def print_join_command(launcher: Launcher) -> None:
+def print_join_command(launcher: Launcher | DdpLauncher) -> None:
     """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
     launcher.say(join_instructions(launcher, shows_invitation=sys.stderr.isatty()))
 
 
-def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
+def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) -> str:
     """Return what the run waits for, and the command with which a machine joins it."""
     job = launcher.job
     count = (
@@ -131,10 +131,13 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
     )
     if job.machines > 1:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
-    if launcher.programs is not None and not job.listen:
+    if job.ddp:
+        count = f"{job.workers} rank{'s' * (job.workers > 1)}"
+    if job.command and not job.listen:
         return f"{launcher.folder} runs {count} on this host."
-    script = os.path.relpath(launcher.script.file) if launcher.script.path else launcher.script.module or "script.py"
-    command = "paceline join" if job.command else f"paceline join {script}:{launcher.script.name or 'train'}"
+    script = launcher.script if isinstance(launcher, Launcher) else Script()
+    file = os.path.relpath(script.file) if script.path else script.module or "script.py"
+    command = "paceline join" if job.command else f"paceline join {file}:{script.name or 'train'}"
     place = "a copy of this folder" if job.command else "the script's folder"
     if job.offer_project and (job.script or job.command):
         command, place = "paceline join --fetch", "any folder"
@@ -144,8 +147,9 @@ def join_instructions(launcher: Launcher, shows_invitation: bool) -> str:
     else:
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
     if job.command:
-        return f"{launcher.folder} trains on {count}, including this one. On each other machine {how}"
-    if not (launcher.script.path or launcher.script.module):
+        here = "including this machine's" if job.ddp else "including this one"
+        return f"{launcher.folder} trains on {count}, {here}. On each other machine {how}"
+    if not (script.path or script.module):
         how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
     return f"{launcher.folder} waits for {count}. On each machine {how}"
 

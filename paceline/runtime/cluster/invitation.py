@@ -32,6 +32,9 @@ VARIABLE = "PACELINE_INVITATION"
 FILE = "invitation"
 """Exists in the run folder while workers can join."""
 
+LISTEN = "127.0.0.1:0"
+"""By default, only this host can join."""
+
 HOST_PORT = re.compile(r"(?P<host>[^/]+):(?P<port>\d+)")
 
 

@@ -7,7 +7,7 @@ import os
 import sys
 from typing import NoReturn
 
-from paceline.errors import PacelineError, StopRequested, TrainError
+from paceline.errors import PacelineError, ScriptError, StopRequested, TrainError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.out_of_memory import is_out_of_memory
@@ -28,6 +28,8 @@ def join_program() -> Joined:
     """Return this process's one worker. Joining leaves the program's random numbers as they would be without it."""
     channel = Channel.of_this_process()
     assert channel is not None
+    if channel.assignment.place is not None:
+        raise ScriptError("the program joins paceline itself, although the run has --ddp", "run it without --ddp")
     if FOLLOWER not in os.environ:
         channel.claim()
     preparation.until_joined.close()

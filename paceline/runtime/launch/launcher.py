@@ -99,6 +99,8 @@ class Launcher:
             raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
         if programs is None:
             refuse_command(job, resume)
+        if job.ddp:
+            raise JobError("only `paceline run` can start a job with ddp", "compare its result with torchrun's instead")
         self.job, self.programs = job, programs
         self._attempt = attempt or requeue.identify(job, os.environ)
         self._resume = resume

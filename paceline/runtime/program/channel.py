@@ -10,8 +10,10 @@ import functools
 import json
 import os
 import secrets
+import shlex
 import signal
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,20 +21,33 @@ import msgspec
 
 from paceline.errors import PacelineError, ScriptError, by_name
 from paceline.posix import fcntl
+from paceline.protocol.messages.machines import OfferedDevice
 from paceline.runtime.program.check_plan import CheckPlan
+from paceline.runtime.program.command import shown
 
 FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
 
 CHECK = "check"
 """This file marks a copy that runs for `paceline check`."""
 
+RANK = "rank"
+"""This file marks a copy that runs with `--ddp`."""
+
 ONE_PROCESS_FIX = (
     "let the command train in one process, without --nproc-per-node or --num_processes, and give the number to "
     "`paceline run` as --machines or --workers. Give each of several trainings its own `paceline run`"
 )
-NOT_JOINED_FIX = (
+PLAIN_LOOP_FIX = (
     "in a plain loop, add `model, optimizer, loader = paceline.join().prepare(model, optimizer, loader)` before it"
 )
+
+
+class RankPlace(msgspec.Struct, frozen=True):
+    """Which copy of a `--ddp` run this is: its global rank, the run's attempt, and its place on its node."""
+
+    rank: int
+    attempt: int
+    device: OfferedDevice
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -43,6 +58,7 @@ class Assignment(msgspec.Struct, frozen=True):
         index: Its number among the copies of that command.
         options: Keywords of `paceline.join`.
         check: What the copy does for `paceline check`, if it runs for that.
+        place: Its place, if the run has `ddp`.
     """
 
     invitation: str
@@ -51,11 +67,27 @@ class Assignment(msgspec.Struct, frozen=True):
     index: int = 0
     options: dict[str, Any] = {}
     check: CheckPlan | None = None
+    place: RankPlace | None = None
 
     @property
     def is_writer(self) -> bool:
         """Whether this copy writes the program's files. It becomes machine 0 of worker 0."""
         return self.is_local and not self.index
+
+    @property
+    def ddp_command(self) -> str:
+        """The command that would run this job's program with `--ddp`."""
+        job = self.job
+        # A launcher's own flags give the number of ranks.
+        has_launcher = bool({"torchrun", "accelerate", "torch.distributed.run"} & set(job["command"][:3]))
+        workers = "" if has_launcher else f" --workers {max(2, job['workers'] * job['machines'])}"
+        listen = f" --listen {shlex.quote(job['listen'])}" if job["listen"] else ""
+        return f"paceline run --ddp{workers}{listen} -- {shown(job['command'])}"
+
+    @property
+    def not_joined_fix(self) -> str:
+        """What to do about a program that trains without a library which paceline knows."""
+        return f"if the program is written for torchrun, use `{self.ddp_command}`. Otherwise, {PLAIN_LOOP_FIX}"
 
 
 class Channel:
@@ -70,6 +102,8 @@ class Channel:
         (folder / "assignment").write_bytes(msgspec.msgpack.encode(assignment))
         if assignment.check is not None:
             (folder / CHECK).touch()
+        if assignment.place is not None:
+            (folder / RANK).touch()
         return cls(folder)
 
     @classmethod
@@ -86,7 +120,11 @@ class Channel:
         self._write_once("trainer", os.getpid())
         if self.trainer != os.getpid():
             raise self.refuse("the command has started a second training process", ONE_PROCESS_FIX)
-        threading.Thread(target=self._end_with_supervisor, name="paceline-lifeline", daemon=True).start()
+        self.end_with_supervisor()
+
+    def end_with_supervisor(self, last_words: Callable[[], object] = lambda: None) -> None:
+        """Kill this process's group once the supervisor is gone, after a call of `last_words`."""
+        threading.Thread(target=self._outlive, args=(last_words,), name="paceline-lifeline", daemon=True).start()
 
     @property
     def trainer(self) -> int | None:
@@ -164,8 +202,11 @@ class Channel:
             return json.loads((self.folder / name).read_bytes())
         return None
 
-    def _end_with_supervisor(self) -> None:
+    def _outlive(self, last_words: Callable[[], object]) -> None:
         """A copy that outlived a killed `paceline run` would join the resumed run as a second writer."""
         with contextlib.suppress(FileNotFoundError):
             fcntl.flock(os.open(self.folder.parent, os.O_RDONLY), fcntl.LOCK_SH)
-        os.killpg(0, signal.SIGKILL)
+        try:
+            last_words()
+        finally:
+            os.killpg(0, signal.SIGKILL)

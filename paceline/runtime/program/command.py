@@ -87,6 +87,23 @@ def names_python_program(command: Sequence[str]) -> bool:
     return bool(entry_points(group="console_scripts", name=name))
 
 
+def check_joined(words: Sequence[str], typed: Sequence[str], is_own: bool) -> None:
+    """Raise ScriptError if a machine that joins cannot or may not run these words.
+
+    Args:
+        typed: The command that they come from, which may have a launcher in front.
+        is_own: Whether this machine's user has given that command, and not the run.
+    """
+    try:
+        resolve(words)
+    except ScriptError as error:
+        fix = "join from a copy of the project's folder, or use `run --offer-project` and `join --fetch`"
+        raise ScriptError(error.what, fix if error.what.startswith("no script") and not is_own else error.fix) from None
+    if not (is_own or names_python_program(words)):
+        what = "the run's command is not a Python script, module or console command, so it does not start unasked"
+        raise ScriptError(what, f"if you trust it, use `paceline join -- {shown(typed)}`")
+
+
 def shown(command: Sequence[str]) -> str:
     """Return the command as it is typed. It may come from another machine, so control characters are escaped."""
     return printable(shlex.join(command))

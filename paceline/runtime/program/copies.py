@@ -60,6 +60,10 @@ class Copy:
             return data
         return b""
 
+    def exit_code(self) -> int | None:
+        """Return the exit code of the command itself, or the negative number of the signal that has ended it."""
+        return self._process.poll()
+
     def poll(self) -> int | None:
         """Return the exit code once the training process has ended too. It is negative if that process was killed."""
         if self.channel.refusal is not None:
@@ -198,7 +202,7 @@ class Copies:
             error = TrainError(f"{name} was killed" if code < 0 else f"{name} has ended with code {code}", where)
         elif copy.channel.trainer is None:
             what = f"{name} has ended without using Trainer, accelerate or Lightning, so no training was shared"
-            error = ScriptError(what, channel.NOT_JOINED_FIX)
+            error = ScriptError(what, self._assignment.not_joined_fix)
         return error
 
     def _carry_out(self, commands: Sequence[Restart | SignalAll]) -> None:
@@ -237,11 +241,9 @@ class Copies:
             return Copy(words, self._environment(assignment), link, log)
 
     def _environment(self, assignment: Assignment) -> dict[str, str]:
-        job, environment = self._job, dict(os.environ) | path_variables() | hash_seed_variables()
+        job, environment = self._job, prepared_environment() | hash_seed_variables()
         processes = 1 if job.machines > 1 else job.parallel.ranks
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(SITE), environment.get("PYTHONPATH")]))
         environment |= {
-            "PYTHONUNBUFFERED": "1",
             channel.SEED: str(job.seed),
             host_gpus.PLAIN_COUNT: str(host_gpus.count_visible() if assignment.is_writer else 0),
             GPUS: gpus_of(assignment.index, processes),
@@ -251,6 +253,14 @@ class Copies:
         if not assignment.is_writer:
             environment["WANDB_MODE"] = "disabled"  # for a program that calls wandb.init() itself
         return environment
+
+
+def prepared_environment() -> dict[str, str]:
+    """Return this process's environment, changed so that each Python process begins with `site/sitecustomize.py`."""
+    environment = dict(os.environ) | path_variables()
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(SITE), environment.get("PYTHONPATH")]))
+    environment["PYTHONUNBUFFERED"] = "1"
+    return environment
 
 
 def gpus_of(index: int, processes: int) -> str:

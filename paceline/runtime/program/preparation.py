@@ -21,7 +21,7 @@ from paceline.parallel.file_backed import file_backed_beyond
 from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.out_of_memory import BEFORE_SPLIT_FIX
 from paceline.parallel.waiting_blocks import expecting_split, is_split_expected
-from paceline.runtime.program.channel import NOT_JOINED_FIX, ONE_PROCESS_FIX, Channel
+from paceline.runtime.program.channel import ONE_PROCESS_FIX, PLAIN_LOOP_FIX, Channel
 
 until_joined = contextlib.ExitStack()
 """Close it when the process joins. The worker then takes over."""
@@ -36,18 +36,20 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
     origin, channel = (environment, working_folder), Channel.of_this_process()
     assert channel is not None
     sys.excepthook = functools.partial(_print_unless_reported, channel, sys.excepthook)
+    assignment = channel.assignment
     if "LOCAL_RANK" in environment and (count := environment.get("WORLD_SIZE", "1")) != "1":
-        raise channel.refuse(f"the command starts {count} training processes itself", ONE_PROCESS_FIX)
+        fix = f"use `{assignment.ddp_command}`. Or {ONE_PROCESS_FIX}"
+        raise channel.refuse(f"the command starts {count} training processes itself", fix)
 
     def refuse_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
         if _has_fabric_optimizer():
-            what = "the program trains with Lightning Fabric, which `paceline run` does not support"
-            raise channel.refuse(what, f"use Lightning's Trainer, or remove Fabric; {NOT_JOINED_FIX}")
+            what = "the program trains with Lightning Fabric, which needs --ddp"
+            fix = f"use `{assignment.ddp_command}` with Fabric's strategy ddp. Or remove Fabric, and {PLAIN_LOOP_FIX}"
+            raise channel.refuse(what, fix)
         what = f"the program steps {type(optimizer).__name__} without Trainer, accelerate or Lightning"
-        raise channel.refuse(f"{what}, so each machine would train alone", NOT_JOINED_FIX)
+        raise channel.refuse(f"{what}, so each machine would train alone", assignment.not_joined_fix)
 
     until_joined.enter_context(register_optimizer_step_pre_hook(refuse_step))
-    assignment = channel.assignment
     if assignment.job["machines"] > 1:
         room = min(Bytes(assignment.options.get("memory") or sys.maxsize), free_bytes(torch.device("cpu")))
         until_joined.enter_context(file_backed_beyond(room / 2))
@@ -74,6 +76,15 @@ def _print_unless_reported(channel: Channel, previous: Any, kind: type, error: B
         previous(kind, error, trace)
         if isinstance(error, torch.OutOfMemoryError) and is_split_expected() and channel.trainer is None:
             channel.report_end(TrainError("the program ran out of memory before its model was split", BEFORE_SPLIT_FIX))
+        elif _misses_torchrun(error) and channel.trainer is None:
+            what = "the program expects torchrun's environment variables"
+            channel.report_end(TrainError(what, f"use `{channel.assignment.ddp_command}`"))
+
+
+def _misses_torchrun(error: BaseException) -> bool:
+    if isinstance(error, KeyError):
+        return error.args in [("RANK",), ("LOCAL_RANK",), ("WORLD_SIZE",)]
+    return isinstance(error, ValueError) and "env:// rendezvous" in str(error)
 
 
 def _leave_appending_to_writer(channel: Channel, project: Path) -> None:

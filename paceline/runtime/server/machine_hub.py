@@ -10,7 +10,6 @@ import secrets
 import socket
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
@@ -19,12 +18,13 @@ from paceline.comm.transport.tunnel import Tunnel
 from paceline.errors import FrameError, PacelineError
 from paceline.job import Job
 from paceline.protocol import messages as m
-from paceline.protocol.machine_stream import SEGMENT_BYTES, MachineStream
+from paceline.protocol.machine_stream import MachineStream
 from paceline.protocol.manifest import stage_file
-from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn, in_device_order
+from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, StandIn, in_device_order
 from paceline.protocol.status import Status
-from paceline.runtime.server.connection_relay import End, RelayNotices
+from paceline.runtime.server.connection_relay import RelayNotices
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
+from paceline.runtime.server.machine_relay import Machine, send_rosters
 from paceline.runtime.server.stage_copies import StageCopies
 
 RESTART = "RestartRequired"
@@ -34,31 +34,6 @@ SEE_OUTCOME = "see its outcome on the serving machine"
 
 DECIDE_S = 1.0
 """The pool's timeouts must not wait for a long lease."""
-
-
-@dataclass(eq=False)
-class Machine(PoolMember):
-    """A member of the pool with its connections. `link` is None while it is absent."""
-
-    link: Link | None = None
-    roster: m.Roster | None = None
-    stream: MachineStream = field(default_factory=lambda: MachineStream(m.SERVER, m.SERVER))
-    tunnel: Tunnel | None = None
-    unreachable: set[int] = field(default_factory=set)
-    """The ranks to which it could not connect."""
-
-    def send(self, message: m.Message, payload: memoryview | bytes = b"") -> None:
-        if self.link is not None:
-            self.link.send(message, [payload])
-
-    def post(self, topic: str, payload: bytes) -> None:
-        """Send a message that survives a dropped link."""
-        self.stream.push(topic, payload)
-        self.flush()
-
-    def flush(self) -> None:
-        for segment, payload in self.stream.outgoing():
-            self.send(segment, payload)
 
 
 class MachineHub:
@@ -108,12 +83,6 @@ class MachineHub:
         present = [each for each in self._machines.values() if each.is_joined and self._farewell is None]
         return {each.link: self._pool.status_of(each, run) for each in present if each.link is not None}
 
-    def allocate(self, nbytes: int) -> memoryview:
-        """Return a buffer for a segment. Raises FrameError if it is too large."""
-        if nbytes > SEGMENT_BYTES:
-            raise FrameError(f"a segment has {nbytes} bytes, and at most {SEGMENT_BYTES} are allowed")
-        return memoryview(bytearray(nbytes))
-
     def owns(self, link: Link) -> bool:
         return link in self._by_link
 
@@ -123,15 +92,11 @@ class MachineHub:
         match message:
             case m.MachineHello() if machine is None:
                 self._greet(link, message)
-            case m.Segment(source, target) if machine is not None and machine.roster is not None:
-                if source != machine.roster.rank or not m.SERVER <= target < len(machine.group):
-                    raise FrameError(f"machine {machine.rank} sends a segment from {source} to {target}")
-                if target == m.SERVER:
+            case m.Segment() if machine is not None and machine.roster is not None:
+                if not machine.relay(message, payload):
                     self._on_segment(machine, message, payload)
-                else:
-                    machine.group[target].send(message, payload)
             case m.Unreachable(rank) if machine is not None and 0 <= rank < len(machine.group):
-                self._on_unreachable(machine, machine.group[rank])
+                machine.report_unreachable(rank, self._notices)
             case m.MachineTraffic(nbytes) if machine is not None:
                 self._traffic_bytes += nbytes
                 self._log.write("machine_traffic", nbytes=self._traffic_bytes)
@@ -190,15 +155,11 @@ class MachineHub:
             self._log.flush()
             self._decide()
         else:
-            old, machine.link, self._by_link[link] = machine.link, link, machine
+            self._by_link[link] = machine
             self._pool.reconnect(machine, time.monotonic())
-            if old is not None:
-                old.close()
+            machine.reattach(link)
             if machine.group:
                 self._notice(f"machine {machine.rank} has reconnected")
-            machine.stream.rewind()
-            self._send_rosters(machine.group)
-            machine.flush()
 
     def _decide(self) -> None:
         """Carry out the pool's decisions."""
@@ -239,7 +200,7 @@ class MachineHub:
             taken |= {each.device_index for each in neighbours if each.hello.device}
             local_rank = machine.device_index if machine.hello.device else min(set(range(len(taken) + 1)) - taken)
             machine.roster = m.Roster(key, rank, hosts, addresses, local_rank, machine.siblings)
-        self._send_rosters(group)
+        send_rosters(group)
         if self._job.backend.uses_tunnel and group[0].is_joined:
             names = ", ".join(f"{each.hello.name} is machine {rank}" for rank, each in enumerate(group))
             has_names = len({each.hello.name for each in group}) > 1
@@ -247,11 +208,6 @@ class MachineHub:
             group[0].tunnel = Tunnel(self._loop, functools.partial(group[0].post, m.TUNNEL))
             self._accept(group[0].tunnel.socket)
             self._copies.attach([functools.partial(each.post, m.FILES) for each in group])
-
-    def _send_rosters(self, group: list[Machine]) -> None:
-        for machine in group:
-            assert machine.roster is not None
-            machine.send(machine.roster)
 
     def _holds_model(self, group: list[Machine]) -> bool:
         """Return whether these machines are the run's only worker, and have begun to train."""
@@ -281,12 +237,6 @@ class MachineHub:
 
     # Established groups -----------------------------------------------------------------------------------------------
 
-    def _on_unreachable(self, machine: Machine, other: Machine) -> None:
-        machine.unreachable.add(other.rank)
-        if machine.rank in other.unreachable:
-            one, two = (End("machine", each.rank, each.hello.address, each.send) for each in (machine, other))
-            self._notices.add(one, two)
-
     def _on_segment(self, machine: Machine, segment: m.Segment, payload: memoryview) -> None:
         match machine.stream.receive(segment, payload):
             case (m.TUNNEL, frame) if machine.tunnel is not None:
@@ -307,10 +257,7 @@ class MachineHub:
         for machine in list(self._machines.values()):
             if self._farewell is not None or machine.hello.machine not in self._machines:
                 continue
-            machine.send(m.Heartbeat())
-            if machine.roster is not None:
-                machine.stream.acknowledge()
-                machine.flush()
+            machine.send_heartbeat()
             if machine.link is not None and was_awake and now_s - machine.link.last_received > job.lease_s:
                 machine.is_silent = True
                 machine.link.close()

@@ -39,6 +39,7 @@ from paceline.runtime.server.allreduce_relay import Relay
 from paceline.runtime.server.connection_relay import ConnectionRelay, answer_request
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
 from paceline.runtime.server.machine_hub import MachineHub
+from paceline.runtime.server.machine_relay import allocate_segment
 from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.runtime.server.peer_state import FromWorker, Peer
 from paceline.runtime.server.project_feed import ProjectFeed
@@ -246,7 +247,7 @@ class Server:
         if isinstance(message, m.Relay):
             return self._relay.allocate(nbytes)
         if isinstance(message, m.Segment) and self._hub is not None:
-            return self._hub.allocate(nbytes)
+            return allocate_segment(nbytes)
         if self._shard is None:
             raise FrameError(f"{type(message).__name__} with a payload of {nbytes} bytes came before there is a model")
         return self._shard.allocate(message, nbytes)

@@ -110,9 +110,13 @@ class MachineLinks:
         self.loop.call(self._post, peer, topic, payload)
 
     def wait_for_room(self, peer: int) -> None:
-        """Wait until less than two windows are queued for `peer`, or until this machine is leaving."""
-        while self.streams[peer].queued_bytes >= 2 * WINDOW_BYTES and not self._is_ending.wait(POLL_S):
+        """Wait until `has_room`, or until this machine is leaving."""
+        while not self.has_room(peer) and not self._is_ending.wait(POLL_S):
             pass
+
+    def has_room(self, peer: int) -> bool:
+        """Return whether less than two windows are queued for `peer`."""
+        return self.streams[peer].queued_bytes < 2 * WINDOW_BYTES
 
     @property
     def siblings(self) -> dict[int, int]:
@@ -287,7 +291,8 @@ class MachineLinks:
                 logger.info("reconnected to the run")
                 return
             refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
-            if not any(self._job.saves) and time.monotonic() - refused_since_s > REFUSED_S:
+            may_return = any(self._job.saves) or self._job.ddp  # A rank's own command decides when to give up.
+            if not may_return and time.monotonic() - refused_since_s > REFUSED_S:
                 break
         if not self._is_ending.is_set():
             self.on_lost(ServerLost(f"this machine could not reconnect: {reason}", GIVE_UP_FIX))

@@ -4,9 +4,6 @@ A backend over paceline's own links provides the group, so it needs no further p
 default group, such as the ranks of a pipeline, the public functions of `torch.distributed` are redirected instead.
 """
 
-# mypy: disable-error-code="override"
-# PyTorch's stubs list overloads that only its C++ class has.
-
 from __future__ import annotations
 
 import contextlib
@@ -21,13 +18,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
+from paceline.distributed.collectives import Collective
+from paceline.distributed.process_group import BACKEND, CollectiveGroup
 from paceline.errors import JobError, ScriptError
 from paceline.log import notice
 from paceline.model.tensor_bytes import as_bytes, from_bytes
 from paceline.train.lockstep.objects import decode, encode
 from paceline.train.lockstep.peers import Peers, of_source
-
-BACKEND = "paceline"
 
 REDIRECTED = (
     "all_gather", "all_gather_into_tensor", "all_gather_single", "all_gather_object", "all_reduce", "all_to_all",
@@ -53,76 +50,43 @@ def reduce(tensors: Sequence[Tensor], operation: Any) -> Tensor:
     return REDUCTIONS[name](torch.stack(list(tensors)))
 
 
-class PeerGroup(dist.ProcessGroup):
-    """A process group whose collectives are all-gathers through the coordinator. They suit metrics, not gradients."""
+class PeerGroup(CollectiveGroup):
+    """A process group whose collectives are all-gathers through the coordinator. They suit metrics, not gradients.
+
+    They block, and go on without a worker that has left the run.
+    """
+
+    may_slice = False
 
     def __init__(self, peers: Peers) -> None:
-        super().__init__(peers.rank, peers.world)  # type: ignore[call-arg]
+        super().__init__(peers.rank, peers.world)
         self._peers = peers
 
-    def getBackendName(self) -> str:
-        return BACKEND
+    def start(self, collective: Collective, result: Sequence[Tensor], options: Any) -> Any:
+        with contextlib.suppress(StopIteration):
+            parts = next(collective.phases)
+            while True:
+                received = self._exchange(collective.name, parts)
+                self._check_departures(collective, received)
+                parts = collective.phases.send(received)
+        return _done(list(result))
 
-    def _gather(self, name: str, tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
-        if self._peers.world == 1:
-            return {0: [tensor.detach().clone() for tensor in tensors]}
-        return self._peers.gather_state(f"torch.distributed.{name}", list(tensors))
+    def reduce(self, tensors: Any, opts: Any) -> Any:  # type: ignore[override]
+        """Give all ranks the result, which costs nothing here."""
+        return self.allreduce(tensors, opts)
 
-    def _fill(self, name: str, outputs: Sequence[Tensor], found: dict[int, list[Tensor]], index: int = 0) -> Any:
-        """Copy a tensor of each rank to `outputs`. A worker that has left gives zeros."""
-        if len(found) < self._peers.world:
-            notice(f"a worker has left the run, so torch.distributed.{name} returns zeros in its place")
-        for rank, output in enumerate(outputs):
-            _copy(name, output, found[rank][index] if rank in found else torch.zeros_like(output))
-        return _done(list(outputs))
+    def _exchange(self, name: str, parts: Sequence[Tensor]) -> dict[int, Tensor]:
+        if self.size() == 1:
+            return {0: parts[0]}
+        is_same_for_all = all(each is parts[0] for each in parts)
+        found = self._peers.gather_state(f"torch.distributed.{name}", list(parts[:1] if is_same_for_all else parts))
+        return {rank: each[self.rank() if len(each) > 1 else 0] for rank, each in sorted(found.items())}
 
-    def _reduce(self, name: str, output: Tensor, values: list[Tensor], options: Any) -> Any:
-        for value in values:
-            _check_size(name, output, value)
-        _copy(name, output, reduce([value.to(output.device) for value in values], getattr(options, "reduceOp", "sum")))
-        return _done([output])
-
-    def allgather(self, outputs: Any, inputs: Any, options: Any = None) -> Any:
-        return self._fill("all_gather", outputs[0], self._gather("all_gather", inputs))
-
-    def all_gather_single(self, output: Tensor, tensor: Tensor, options: Any = None) -> Any:
-        return self.allgather([output.view(self._peers.world, -1).unbind()], [tensor])
-
-    def gather(self, outputs: Any, inputs: Any, options: Any = None) -> Any:
-        return self._fill("gather", outputs[0] if outputs else (), self._gather("gather", inputs))
-
-    def alltoall(self, outputs: Any, inputs: Any, options: Any = None) -> Any:
-        return self._fill("all_to_all", outputs, self._gather("all_to_all", inputs), self._peers.rank)
-
-    def allreduce(self, tensors: Any, options: Any = None) -> Any:
-        values = [each[0] for each in self._gather("all_reduce", tensors).values()]
-        return self._reduce("all_reduce", tensors[0], values, options)
-
-    reduce = allreduce  # type: ignore[assignment]
-
-    def reduce_scatter(self, outputs: Any, inputs: Any, options: Any = None) -> Any:
-        values = [each[self._peers.rank] for each in self._gather("reduce_scatter", inputs[0]).values()]
-        return self._reduce("reduce_scatter", outputs[0], values, options)
-
-    def broadcast(self, tensors: Any, options: Any = None) -> Any:
-        found = self._gather("broadcast", tensors if self._peers.rank == options.rootRank else ())
-        _copy("broadcast", tensors[0], of_source("a broadcast", found, options.rootRank)[0])
-        return _done(tensors)
-
-    def barrier(self, opts: Any = None) -> Any:
-        self._gather("barrier", ())
-        return _done([])
-
-
-def _check_size(name: str, output: Tensor, value: Tensor) -> None:
-    if output.numel() != value.numel():
-        what = f"torch.distributed.{name} got tensors of shapes {tuple(output.shape)} and {tuple(value.shape)}"
-        raise ScriptError(what, "pad them to one shape; if only the last batches differ, set drop_last")
-
-
-def _copy(name: str, output: Tensor, value: Tensor) -> None:
-    _check_size(name, output, value)
-    output.detach().copy_(value.reshape(output.shape))
+    def _check_departures(self, collective: Collective, received: dict[int, Tensor]) -> None:
+        if collective.source is not None:
+            of_source(f"a {collective.name}", received, collective.source)
+        elif len(received) < self.size() and collective.name in ("all_gather", "gather", "all_to_all"):
+            notice(f"a worker has left the run, so torch.distributed.{collective.name} returns zeros in its place")
 
 
 def _done(result: Any) -> Any:

@@ -31,7 +31,7 @@ from paceline.runtime.launch.launcher import Launcher, check_process_count
 from paceline.runtime.launch.local_programs import LocalPrograms
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.program import command
-from paceline.runtime.program.channel import NOT_JOINED_FIX
+from paceline.runtime.program.channel import PLAIN_LOOP_FIX
 from paceline.runtime.program.check_plan import CheckPlan
 
 Showing = Callable[[str, Callable[[], str]], AbstractContextManager[object]]
@@ -181,7 +181,7 @@ class _Check:
         name = f"`{self._report.command}`"
         tail = "".join(f"\n  | {line}" for line in outcome.output.strip().splitlines()[-TAIL_LINES:])
         where = f"its output is in {self._folder}/{plan.number}-{role}.log{tail}"
-        if error is not None and error.fix != NOT_JOINED_FIX:
+        if error is not None and not error.fix.endswith(PLAIN_LOOP_FIX):
             advice = "correct that error first" if error.fix.startswith("see ") else error.fix
             raise ScriptError(f"in the {role} plain run, {error.what}", f"{advice}; {where}")
         if not outcome.steps:
@@ -205,7 +205,7 @@ class _Check:
             outcome = self._start_machines(f"{job.machines} machines, with {way}", job, self._plan("shared", steps))
             if outcome.steps:
                 report.machines = [each.description for each in outcome.steps[0].machines]
-            if outcome.error is not None and outcome.error.fix.endswith(NOT_JOINED_FIX):
+            if outcome.error is not None and outcome.error.fix.endswith(PLAIN_LOOP_FIX):
                 raise outcome.error
             if isinstance(outcome.error, ModelError) and not _count_shared(outcome.steps):
                 reasons.append(f"{way} is refused, because {outcome.error.what}")

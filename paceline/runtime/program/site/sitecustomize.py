@@ -17,6 +17,7 @@ from typing import Any
 
 FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
 CHECK = "check"
+RANK = "rank"
 """As in `channel.py`."""
 
 STANDBY = "standby"
@@ -92,7 +93,24 @@ def _sibling_index(folder: str) -> int:
     return index
 
 
+def _import_paceline(name: str) -> Any:
+    try:
+        return importlib.import_module(name)
+    except (ImportError, SyntaxError) as error:
+        sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
+
+
+def _start_rank() -> None:
+    """With `--ddp`, the program gets paceline's process group, and no seed or integration."""
+    watcher = ImportWatcher()
+    sys.meta_path.insert(0, watcher)
+    watcher.after_import("torch", lambda _: _import_paceline("paceline.runtime.ddp.rank").prepare_rank())
+
+
 def _start(folder: str) -> None:
+    if os.path.exists(os.path.join(folder, RANK)):
+        _start_rank()
+        return
     seed = int(os.environ[SEED].lstrip("="))
     if not os.environ[SEED].startswith("="):  # That marks a repetition of the training process.
         seed = (seed * 1_000_003 + index if (index := _sibling_index(folder)) else seed) % 2**32
@@ -100,11 +118,7 @@ def _start(folder: str) -> None:
     environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
 
     def on_torch(_torch: Any) -> None:
-        try:
-            from paceline.runtime.program import preparation
-        except (ImportError, SyntaxError) as error:
-            sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
-        preparation.prepare_process(environment, working_folder)
+        _import_paceline("paceline.runtime.program.preparation").prepare_process(environment, working_folder)
 
     watcher = ImportWatcher()
     sys.meta_path.insert(0, watcher)

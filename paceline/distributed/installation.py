@@ -1,0 +1,94 @@
+"""Give `init_process_group` and `new_group` paceline's backend, whichever backend and rendezvous they name.
+
+`register_backend` adds the backend, but PyTorch builds "gloo" and "nccl" before it looks at added ones, and refuses a
+second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any, Protocol
+from urllib.parse import parse_qs, urlparse
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from paceline.distributed.process_group import BACKEND, LinkGroup
+from paceline.distributed.runner import Runner
+from paceline.distributed.store import LinkStore
+from paceline.errors import ScriptError
+
+OWN_PROCESSES_FIX = (
+    "let the program read RANK and WORLD_SIZE, as under torchrun. If the command is a wrapper that calls torchrun or "
+    "starts processes, give paceline the command that it would start for each rank"
+)
+
+
+class Connection(Protocol):
+    """A rank's links to all others."""
+
+    runner: Runner
+    store: LinkStore
+
+
+def install(rank: int, world_size: int, connect: Callable[[timedelta], Connection]) -> None:
+    """Install the backend in this process.
+
+    Args:
+        connect: Returns the process's one connection. Its first call waits for the other ranks, up to the timeout.
+    """
+
+    def create_group(options: Any, _backend_options: Any) -> LinkGroup:
+        ranks = options.global_ranks_in_group or range(world_size)
+        return LinkGroup(connect(options.timeout).runner, options.group_id, ranks, options.timeout)
+
+    accelerator = torch.accelerator.current_accelerator()
+    devices = ["cpu", *([accelerator.type] if accelerator else [])]
+    dist.Backend.register_backend(BACKEND, create_group, extended_api=True, devices=devices)
+
+    def check_place(named_rank: int, named_size: int) -> None:
+        if named_rank not in (-1, rank) or named_size not in (-1, world_size):
+            named = f"rank {named_rank} of {named_size}"
+            what = f"init_process_group names {named}, but paceline has started this process as {rank} of {world_size}"
+            raise ScriptError(what, OWN_PROCESSES_FIX)
+
+    def rendezvous(url: str, named_rank: int, named_size: int, *, timeout: timedelta) -> Iterator[Any]:
+        check_place(*_named_place(url, named_rank, named_size))
+        yield connect(timeout).store, rank, world_size
+
+    new_group = distributed_c10d._new_process_group_helper
+    signature = inspect.signature(new_group)
+
+    @functools.wraps(new_group)
+    def new_link_group(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs).arguments
+        named = given["backend"]
+        if named == "fake":  # It communicates nothing, and serves only to trace or to estimate memory.
+            return new_group(*args, **kwargs)
+        if not given["global_ranks_in_group"]:
+            check_place(given["group_rank"], given["group_size"])
+        # A bound device makes PyTorch split groups through NCCL.
+        group, store = new_group(**given | {"backend": dist.Backend(BACKEND), "device_id": None})
+        if isinstance(group, LinkGroup):
+            # Programs choose their tensors' device by `get_backend()`, so it keeps the name that they have given.
+            distributed_c10d._world.pg_map[group] = named, store
+        return group, store
+
+    vars(distributed_c10d).update(rendezvous=rendezvous, _new_process_group_helper=new_link_group)
+
+
+def _named_place(url: str, rank: int, world_size: int) -> tuple[int, int]:
+    """Return the rank and the world size that PyTorch's own rendezvous would find, or -1."""
+    query = parse_qs(urlparse(url).query)
+
+    def find(given: int, name: str) -> int:
+        if given != -1:
+            return given
+        return int(query[name][0]) if name in query else int(os.environ.get(name.upper(), -1))
+
+    return find(rank, "rank"), find(world_size, "world_size")

@@ -1,0 +1,117 @@
+"""Messages of `paceline run --ddp`, between its hub, the agent on each node, and the ranks.
+
+An agent and the hub each send their whole state, and send it again after a reconnection. So no loss or repetition of a
+message matters. The ranks use the links of `machines.py`, and their messages to the hub travel under the topics here.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct, field
+
+from paceline.protocol.messages.base import Message
+
+RANK_REPORT = "report"
+STORE = "store"
+RANK_ENDED = "ended"
+"""The hub tells the ranks, in one byte, whose program has ended."""
+DEADLOCK = "deadlock"
+"""The hub tells the ranks where all of them wait."""
+AGENT_LOST = "agent lost"
+"""A rank tells the hub that its agent was killed."""
+
+
+class RankFailure(Struct, frozen=True):
+    """Why a rank has ended with an error. `error` names a class of `paceline.errors`."""
+
+    error: str
+    what: str
+    fix: str
+
+
+class NodeState(Message, frozen=True, tag="NodeState"):
+    """What the agent of one `paceline run` or `paceline join` offers, and what its ranks do.
+
+    Attributes:
+        node: A random id of the agent.
+        name: Its host's name.
+        ranks: The number of ranks that it starts.
+        attempt: The attempt that it has started last, to which the remaining fields refer.
+        ended: The global ranks whose processes have exited.
+        failure: The first of them with an error.
+        signal: The number of the signal with which its user has stopped it.
+    """
+
+    node: str
+    name: str
+    ranks: int
+    protocol: int
+    attempt: int = -1
+    ended: tuple[int, ...] = ()
+    failure: RankFailure | None = None
+    signal: int = 0
+
+    @property
+    def is_running(self) -> bool:
+        return self.attempt >= 0 and len(self.ended) < self.ranks
+
+
+class NodeOrder(Message, frozen=True, tag="NodeOrder"):
+    """Tells an agent to run the ranks of an `attempt`, or none if that is -1. With a `signal`, it stops them."""
+
+    attempt: int = -1
+    first_rank: int = 0
+    node_rank: int = 0
+    nodes: int = 0
+    run_id: str = ""
+    signal: int = 0
+
+
+class RankReport(Struct, frozen=True):
+    """A rank's totals, and what its program waits for.
+
+    Attributes:
+        calls: The number of its collectives and receives.
+        sent, received: By global rank, the number of messages.
+        waited_s: The time for which its program has waited for calls.
+        waited_for_s: By global rank, the part of that time in which that rank's message was missing.
+        call: The call for which it waits now, if any.
+        group: The ranks of that call's process group.
+        missing: Those whose messages the call still needs.
+    """
+
+    calls: int = 0
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    sent: dict[int, int] = field(default_factory=dict)
+    received: dict[int, int] = field(default_factory=dict)
+    waited_s: float = 0.0
+    waited_for_s: dict[int, float] = field(default_factory=dict)
+    call: str = ""
+    group: tuple[int, ...] = ()
+    missing: tuple[int, ...] = ()
+
+
+StoreMethod = Literal["set", "get", "add", "compare_set", "delete_key", "check", "wait", "list_keys"]
+
+
+class StoreRequest(Struct, frozen=True):
+    """A call of a `torch.distributed.Store`. The reply repeats its `number`."""
+
+    number: int
+    method: StoreMethod
+    keys: tuple[str, ...] = ()
+    value: bytes = b""
+    expected: bytes = b""
+    amount: int = 0
+
+
+class StoreReply(Struct, frozen=True):
+    """The result of a `StoreRequest`, in the field that suits its method."""
+
+    number: int
+    value: bytes = b""
+    count: int = 0
+    keys: tuple[str, ...] = ()
+    error: str = ""

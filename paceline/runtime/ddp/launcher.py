@@ -1,0 +1,150 @@
+"""`paceline run --ddp`, and `paceline join` to such a run."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import secrets
+import signal
+import socket
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from rich.console import Console
+
+from paceline import job as jobs
+from paceline.artifacts.events.event_log import EventLog
+from paceline.artifacts.report.summary_tables import print_text
+from paceline.artifacts.run import make_or_reopen
+from paceline.errors import Interrupted, JobError, StopRequested
+from paceline.job import Job
+from paceline.log import notice
+from paceline.runtime.cluster import invitation
+from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.ddp import launch_commands
+from paceline.runtime.ddp.agent import Agent
+from paceline.runtime.ddp.hub import Hub
+from paceline.runtime.launch import detach, stop_request
+from paceline.runtime.launch.emulated_hosts import Hosts
+from paceline.runtime.launch.machine_options import MachineOptions
+from paceline.runtime.program import command
+from paceline.runtime.program.channel import Channel
+from paceline.runtime.project import offer
+
+logger = logging.getLogger(__name__)
+
+OWN_CHECKPOINTS = (
+    "the program saves and resumes its own checkpoints, as under torchrun; with --ddp, paceline saves none"
+)
+
+
+class DdpLauncher:
+    """Opens a run with `ddp`, serves it, and runs this machine's ranks.
+
+    Args:
+        on_ready: Is called once the `folder` and the `invitation` exist.
+
+    Raises:
+        JobError, ScriptError: The run cannot start. No process has been started.
+    """
+
+    def __init__(self, job: Job, machine: MachineOptions, on_ready: Callable[[DdpLauncher], object]) -> None:
+        if (channel := Channel.of_this_process()) is not None:
+            raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
+        _refuse_machine_options(machine)
+        workers = job.workers if job.names_workers else None
+        rank_command = launch_commands.read_command(job.command, workers)
+        command.resolve(rank_command.words)
+        command.warn_of_other_python(rank_command.words)
+        arrangement = launch_commands.arrange(
+            rank_command,
+            workers=workers,
+            devices=machine.devices,
+            has_listen=bool(job.listen),
+            max_restarts=job.max_restarts or None,
+        )
+        self.job = jobs.job(job, workers=arrangement.workers, max_restarts=arrangement.max_restarts)
+        self.folder = Path()
+        self.invitation = ""
+        self._agent = Agent(self.job, rank_command, arrangement.local_ranks, is_first=True)
+        self._on_ready = on_ready
+        self._console = Console(stderr=True)
+
+    def say(self, text: str) -> None:
+        print_text(self._console, text)
+
+    def run(self) -> None:
+        """Return once all ranks have finished, or raise the run's error."""
+        job = self.job
+        began_s = time.monotonic()
+        project = offer.prepare(job, None)
+        hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN))
+        with (
+            hosts.listeners() as ([listener], [address]),
+            make_or_reopen(job, None) as (self.folder, _),
+            stop_request.accepting(self.folder),
+            contextlib.closing(EventLog(self.folder / "events" / "launcher.jsonl")) as log,
+        ):
+            log.write("job", **jobs.to_table(job))
+            offer.publish(project, job, self.folder, self.say)
+            error: BaseException | None = None
+            try:
+                self._serve(listener, address)
+            except BaseException as raised:
+                error = raised
+                raise
+            finally:
+                (self.folder / invitation.FILE).unlink(missing_ok=True)
+                status = "interrupted" if isinstance(error, Interrupted | KeyboardInterrupt) else "failed"
+                log.write(
+                    "end",
+                    status="ok" if error is None else status,
+                    seconds=round(time.monotonic() - began_s, 3),
+                    error=None if error is None else str(error),
+                    type=type(error).__name__,
+                )
+
+    def _serve(self, listener: socket.socket, address: str) -> None:
+        token = secrets.token_bytes(32)
+        invited = invitation.create(self.job, listener, address, token)
+        with (
+            contextlib.closing(EventLog(self.folder / "events" / "server-0.jsonl")) as log,
+            contextlib.closing(Hub(self.job, self.folder, listener, token, self._agent.state, log)) as hub,
+        ):
+            hub.start()
+            invitation.save(self.folder, invited)
+            self.invitation = str(invited)
+            self._on_ready(self)
+            logger.info(OWN_CHECKPOINTS)
+
+            def follow_stop_request() -> None:
+                if stop_request.is_made(self.folder):
+                    hub.stop(StopRequested("the run was stopped by `paceline stop`"), signal.SIGINT)
+
+            self._agent.run(Invitation(address, token), self.folder / "log", follow_stop_request)
+        if self.job.workers > 1 and not hub.has_carried_ranks:
+            notice(
+                "the program has not called init_process_group, so its copies did not train together. Turn on its "
+                "distributed mode (on CPUs, Trainer needs use_cpu=True), or run it with --machines in place of --ddp"
+            )
+
+
+def join_ddp(job: Job, invited: Invitation, own_command: Sequence[str], machine: MachineOptions) -> None:
+    """Run this machine's ranks until the run ends. Raises its error, or PacelineError if they cannot start."""
+    _refuse_machine_options(machine)
+    rank_command = launch_commands.read_command(own_command or job.command, job.workers)
+    command.check_joined(rank_command.words, typed=own_command or job.command, is_own=bool(own_command))
+    command.warn_of_other_python(rank_command.words)
+    ranks = launch_commands.local_ranks(rank_command, machine.devices)
+    logger.info("running `%s`", command.shown(own_command or job.command))
+    logger.info(OWN_CHECKPOINTS)
+    ready = detach.ReadySignal()
+    agent = Agent(job, rank_command, ranks, is_first=False)
+    agent.run(invited, logs=None, meanwhile=lambda: ready.send() if agent.is_admitted else None)
+    logger.info("the program has finished on all %d ranks", job.workers)
+
+
+def _refuse_machine_options(machine: MachineOptions) -> None:
+    if machine.memory_bytes or machine.stage_folder:
+        raise JobError("--memory or --stage-folder for a run with --ddp", "leave it out")

@@ -1,0 +1,202 @@
+"""Inside the program: install the backend, and connect it to the other ranks when the program first needs it."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+import secrets
+import sys
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+
+import msgspec
+
+from paceline import job as jobs
+from paceline.comm import transport
+from paceline.distributed import installation
+from paceline.distributed.runner import SAME_CALLS, Runner
+from paceline.distributed.store import LinkStore
+from paceline.errors import PacelineError, ScriptError, TimedOut, TrainError, by_name
+from paceline.exchange.client.reconnection import ATTEMPT_S
+from paceline.job import Job
+from paceline.model.tensor_bytes import Bytes
+from paceline.protocol import messages as m
+from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.ddp.default_codec import compress_ddp_models
+from paceline.runtime.program.channel import Channel
+from paceline.split_worker.machines.links import POLL_S, MachineLinks
+
+REPORT_S = 1.0
+
+FLUSH = "flush"
+"""On this topic, a rank asks another to acknowledge its messages now instead of at the next heartbeat."""
+
+LEAVING = "leaving"
+"""On this topic, a rank says that it needs no further message."""
+
+LAST_WORDS_S = 2.0
+"""The time for a rank that is ending anyway to reach the hub, and to finish its threads' work."""
+
+MAX_ERROR_CHARACTERS = 1000
+
+
+def prepare_rank() -> None:
+    """Prepare a process of a rank's command that has imported PyTorch. It may be only a helper, and never connect."""
+    channel = Channel.of_this_process()
+    assert channel is not None
+    place = channel.assignment.place
+    assert place is not None
+    job = jobs.job(**channel.assignment.job)
+    connections: dict[int, RankConnection] = {}
+
+    def connect(timeout: timedelta) -> RankConnection:
+        if os.getpid() not in connections:  # A forked child has neither its parent's sockets nor its threads.
+            connections[os.getpid()] = RankConnection(job, channel, timeout.total_seconds())
+            if job.codec != "none":
+                compress_ddp_models(job.codec, is_quiet=bool(place.device.index))
+        return connections[os.getpid()]
+
+    installation.install(place.rank, job.workers, connect)
+
+
+class RankConnection:
+    """This process's links to the other ranks and to the hub. They last until it exits.
+
+    Raises:
+        PacelineError: The hub is unreachable, or the other ranks have not arrived within `timeout_s`.
+    """
+
+    def __init__(self, job: Job, channel: Channel, timeout_s: float) -> None:
+        place = channel.assignment.place
+        assert place is not None
+        run = Invitation.read(channel.assignment.invitation)
+        self._job = job
+        self._channel = channel
+        self._process = os.getpid()
+        self._left: set[int] = set()
+        self._error: PacelineError | None = None
+        self._has_answer = threading.Event()
+        self._ticked_s = time.monotonic()
+
+        hello = m.MachineHello(
+            secrets.token_hex(8), transport.host(), "", group=str(place.attempt), rank=place.rank, device=place.device
+        )
+        sock = transport.connect_to_server(run.address, run.token, ATTEMPT_S)
+        self._links = links = MachineLinks(job, sock, run.address, run.token, hello, str(channel.folder.parent))
+        self.runner = Runner(place.rank, self)
+        self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE))
+        links.on_message = self._on_message
+        links.on_server = self._on_server
+        links.on_lost = self._fail
+        links.loop.call_every(REPORT_S, self._tick)
+        links.start()
+        channel.end_with_supervisor(self._report_lost_agent)
+        atexit.register(self._close)
+
+        if not self._has_answer.wait(timeout_s):
+            what = f"the {job.workers} ranks have not all called init_process_group within {timeout_s:g} s"
+            raise TimedOut(what, "check their output, or raise its timeout")
+        if self._error is not None:
+            raise self._error
+
+    # For the runner ---------------------------------------------------------------------------------------------------
+
+    def post(self, peer: int, topic: str, payload: Bytes) -> None:
+        self._links.post(peer, topic, payload)
+
+    def wait_for_room(self, peer: int) -> None:
+        self._wait_until(lambda: peer in self._left or self._links.has_room(peer))
+
+    def flush(self) -> None:
+        streams = self._links.streams
+        for peer in self._peers:
+            if not streams[peer].is_flushed:
+                self.post(peer, FLUSH, b"")
+        self._wait_until(lambda: all(streams[peer].is_flushed for peer in self._peers))
+
+    @property
+    def _peers(self) -> set[int]:
+        return self._links.streams.keys() - self._left - {m.SERVER}
+
+    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        """Wait for the links. A rank that stays away ends the run after `reconnect_s`, which also ends this wait."""
+        while not is_done() and self._error is None:
+            time.sleep(POLL_S)
+
+    # The links' thread ------------------------------------------------------------------------------------------------
+
+    def _on_message(self, peer: int, topic: str, payload: bytes) -> None:
+        if peer == m.SERVER:
+            self._on_hub_message(topic, payload)
+        elif topic in (FLUSH, LEAVING):
+            self._links.acknowledge(peer)
+            if topic == LEAVING:
+                self._left.add(peer)
+        else:
+            self.runner.deliver(peer, topic, payload)
+
+    def _on_hub_message(self, topic: str, payload: bytes) -> None:
+        if topic == m.STORE:
+            self.store.deliver(payload)
+        elif topic == m.RANK_ENDED:
+            self._left.add(payload[0])
+            self.runner.on_rank_ended(payload[0])
+        elif topic == m.DEADLOCK:
+            self.runner.fail(ScriptError(f"the ranks wait for each other: {payload.decode()}", SAME_CALLS))
+
+    def _on_server(self, message: m.Message) -> None:
+        if isinstance(message, m.Abort):
+            self._fail(by_name(message.error)(message.what, message.fix))
+        self._has_answer.set()
+
+    def _fail(self, error: PacelineError) -> None:
+        self._error = self._error or error
+        self.runner.fail(error)
+        self._has_answer.set()
+
+    def _tick(self) -> None:
+        now_s = time.monotonic()
+        if not (self._links.is_offline or self._links.paused_s()):
+            self.runner.pass_time(min(now_s - self._ticked_s, 2 * REPORT_S))  # A suspend does not count either.
+        self._ticked_s = now_s
+        if not self._links.is_offline:
+            self._report()
+
+    def _report(self) -> None:
+        if self._links.roster is not None:
+            self._links.post(m.SERVER, m.RANK_REPORT, msgspec.msgpack.encode(self.runner.report()))
+
+    # The end ----------------------------------------------------------------------------------------------------------
+
+    def _report_lost_agent(self) -> None:
+        """Spare the run its wait for this node, which would look like one with a dropped link."""
+        if self._links.roster is not None:
+            self._links.post(m.SERVER, m.AGENT_LOST, b"")
+            deadline_s = time.monotonic() + LAST_WORDS_S
+            self._wait_until(lambda: self._links.streams[m.SERVER].is_flushed or time.monotonic() > deadline_s)
+
+    def _close(self) -> None:
+        """Leave the run. `sys.last_value` holds the program's uncaught exception, if any."""
+        if os.getpid() != self._process:
+            return
+        raised = getattr(sys, "last_value", None)
+        if raised is None:
+            for peer in self._peers:
+                self.post(peer, LEAVING, b"")
+            self.flush()
+        elif isinstance(raised, Exception):
+            self._channel.report_end(self._explain(raised))
+        self.runner.close(LAST_WORDS_S)
+        self._report()
+        self._links.close()
+
+    def _explain(self, raised: Exception) -> PacelineError:
+        """Return the error for the run's last line. DDP's C++ code replaces that of a collective with its own."""
+        cause = self.runner.first_error if type(raised) in (RuntimeError, TypeError) else None
+        if isinstance(error := cause or raised, PacelineError):
+            return error
+        text = f"{type(raised).__name__}: {raised}"[:MAX_ERROR_CHARACTERS]
+        return TrainError(text.encode(errors="backslashreplace").decode())

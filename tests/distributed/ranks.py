@@ -1,0 +1,73 @@
+"""Ranks as threads: with paceline's backend on links in memory, or with real Gloo."""
+
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+
+from paceline.distributed.process_group import LinkGroup
+from paceline.distributed.runner import Runner
+
+TIMEOUT = timedelta(seconds=60)
+
+
+class MemoryLinks:
+    def __init__(self, rank, runners):
+        self.rank = rank
+        self.runners = runners
+        self.held = None
+        """While this is a list, it collects the messages instead of the receivers."""
+
+    def post(self, peer, topic, payload):
+        deliver = functools.partial(self.runners[peer].deliver, self.rank, topic, bytes(payload))
+        if self.held is None:
+            deliver()
+        else:
+            self.held.append(deliver)
+
+    def release(self):
+        held, self.held = self.held, None
+        for deliver in held:
+            deliver()
+
+    def wait_for_room(self, peer):
+        pass
+
+    def flush(self):
+        pass
+
+
+class World:
+    def __init__(self, size):
+        self.runners = []
+        self.links = [MemoryLinks(rank, self.runners) for rank in range(size)]
+        self.runners += [Runner(rank, links) for rank, links in enumerate(self.links)]
+        self.groups = self.new_group("0", range(size))
+
+    def new_group(self, name, ranks):
+        return [LinkGroup(self.runners[rank], name, ranks, TIMEOUT) for rank in ranks]
+
+
+@functools.cache
+def gloo_groups(size):
+    store = dist.HashStore()
+
+    def connect(rank):
+        options = dist.ProcessGroupGloo._Options()
+        options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
+        options._timeout = TIMEOUT
+        group = dist.ProcessGroup(store, rank, size)
+        backend = dist.ProcessGroupGloo(store, rank, size, options)
+        group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+        group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)
+        return group
+
+    return on_each(connect, range(size))
+
+
+def on_each(function, groups):
+    """Return the function's result for each group, from one thread each."""
+    with ThreadPoolExecutor(len(groups)) as pool:
+        return list(pool.map(function, groups))

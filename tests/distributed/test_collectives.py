@@ -1,0 +1,220 @@
+"""The backend's calls among threads. `test_ddp_runs.py` has whole programs."""
+
+import threading
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+from hypothesis import given, settings
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from paceline.distributed.collectives import CollectiveError
+from paceline.errors import ServerLost
+from tests.distributed.against_gloo import CALLS, cases, compare
+from tests.distributed.ranks import World, gloo_groups, on_each
+
+
+@pytest.mark.parametrize("name", CALLS)
+@settings(max_examples=25, deadline=None)
+@given(case=cases())
+def test_a_call_gives_what_gloo_gives(name, case):
+    compare(name, case)
+
+
+@pytest.mark.parametrize("numel", [5, 100_000])
+def test_all_ranks_get_the_bits_of_the_sum_in_rank_order(numel):
+    terms = torch.randn(3, numel)
+
+    def average(group):
+        tensor = terms[group.rank()].clone()
+        dist.all_reduce(tensor, dist.ReduceOp.AVG, group)
+        return tensor
+
+    for found in on_each(average, World(3).groups):
+        assert torch.equal(found, (terms[0] + terms[1] + terms[2]) / 3)
+
+
+def test_a_sparse_sum_is_gloos():
+    def add(group):
+        rows = torch.zeros(6, 2)
+        rows[: 2 * group.rank()] = group.rank()  # Rank 0 has no row.
+        tensor = rows.to_sparse(1)
+        dist.all_reduce(tensor, group=group)
+        return tensor.to_dense()
+
+    torch.testing.assert_close(on_each(add, World(3).groups), on_each(add, gloo_groups(3)))
+
+
+def test_ranks_may_gather_different_sizes_as_under_nccl():
+    def gather(group):
+        outputs = [torch.empty(1), torch.empty(3)]
+        dist.all_gather(outputs, torch.full([1 + 2 * group.rank()], 1.0 + group.rank()), group)
+        return torch.cat(outputs).tolist()
+
+    assert on_each(gather, World(2).groups) == [[1, 2, 2, 2]] * 2
+
+
+def test_a_call_returns_before_the_others_make_it_and_has_read_its_input():
+    first, second = World(2).groups
+    tensor, outputs = torch.ones(2), [torch.zeros(2), torch.zeros(2)]
+    work = dist.all_gather(outputs, tensor, first, async_op=True)
+    tensor.fill_(7)
+    assert not work.is_completed()
+    dist.all_gather(theirs := [torch.zeros(2), torch.zeros(2)], torch.full([2], 2.0), second)
+    assert torch.stack(work.get_future().wait()).tolist() == torch.stack(theirs).tolist() == [[1, 1], [2, 2]]
+
+
+def test_a_call_reads_what_an_earlier_asynchronous_one_writes():
+    world = World(2)
+    world.links[1].held = []
+    threading.Timer(0.05, world.links[1].release).start()
+
+    def twice(group):
+        tensor = torch.ones(4)
+        works = [dist.all_reduce(each, group=group, async_op=True) for each in (tensor, tensor[2:])]
+        for work in works:
+            work.wait()
+        return tensor.tolist()
+
+    assert on_each(twice, world.groups) == [[2, 2, 4, 4]] * 2
+
+
+def test_collectives_in_callbacks_match_whenever_the_callbacks_run():
+    """Rank 0 runs its callback after its second call, and rank 1 before it. Both calls have the same size."""
+    world = World(2)
+    world.links[1].held = []
+
+    def start(group):
+        def callback(future):
+            return dist.all_reduce(future.value()[0] * 10, group=group, async_op=True).get_future().wait()[0]
+
+        work = dist.all_reduce(torch.ones(1), group=group, async_op=True)
+        return work, work.get_future().then(callback)
+
+    _, late = start(world.groups[0])
+    second = [dist.all_reduce(torch.full([1], 3.0), group=world.groups[0], async_op=True)]
+    work, early = start(world.groups[1])
+    work.wait()
+    while len(world.links[1].held) < 2:  # Its callback has made its call.
+        pass
+    second.append(dist.all_reduce(torch.full([1], 3.0), group=world.groups[1], async_op=True))
+    world.links[1].release()
+    assert [late.wait().item(), early.wait().item()] == [40, 40]
+    assert [each.get_future().wait()[0].item() for each in second] == [6, 6]
+
+
+def test_subgroups_work_at_the_same_time_with_their_own_ranks():
+    world = World(4)
+    groups = [*world.new_group("1", [0, 2]), *world.new_group("1", [3, 1])]
+
+    def first_member(group):
+        tensor = torch.tensor([group._runner.rank])
+        dist.broadcast(tensor, group=group, group_src=0)
+        return tensor.item()
+
+    assert on_each(first_member, groups) == [0, 0, 3, 3]
+
+
+def test_a_receive_from_any_rank_names_the_sender():
+    groups = World(3).groups
+    work = groups[0].recv_anysource([tensor := torch.zeros(1)], 0)
+    groups[2].send([torch.ones(1)], 0, 0)
+    work.wait()
+    assert (work._source_rank(), tensor.item()) == (2, 1)
+
+
+def test_outputs_keep_their_version_and_may_be_inference_tensors():
+    def add(group):
+        weight = torch.ones(2, requires_grad=True)
+        loss = (weight * weight).sum()
+        dist.all_reduce(weight, group=group)
+        loss.backward()  # It would raise after a change that autograd can see.
+        with torch.inference_mode():
+            dist.all_reduce(metric := torch.ones(1), group=group)
+        return metric.item()
+
+    assert on_each(add, World(2).groups) == [2, 2]
+
+
+@pytest.mark.parametrize(
+    ("other", "named"),
+    [
+        (lambda group: group.barrier(), "barrier"),
+        (lambda group: group.allreduce([torch.ones(3)]), r"all_reduce \(sum\) of 3 float32 values"),
+        (lambda group: group.allreduce([torch.ones(2).int()]), r"all_reduce \(sum\) of 2 int32 values"),
+        (lambda group: group.allreduce([torch.ones(2)], dist.ReduceOp.MAX), r"all_reduce \(max\) of 2"),
+    ],
+)
+def test_ranks_in_different_collectives_both_get_an_error_that_names_both(other, named):
+    first, second = World(2).groups
+    works = [first.allreduce([torch.ones(2)]), other(second)]
+    own = r"rank 0 calls all_reduce \(sum\) of 2 float32 values in test_collectives.py:\d+"
+    for work in works:
+        with pytest.raises(RuntimeError, match=rf"{own}.*, and rank 1 calls {named}"):
+            work.wait()
+
+
+def test_a_receive_of_another_size_names_the_send():
+    first, second = World(2).groups
+    first.send([torch.ones(3)], 1, 0)
+    with pytest.raises(CollectiveError, match=r"rank 0 calls send of 3 .* rank 1 calls recv of 2 "):
+        second.recv([torch.ones(2)], 0, 0).wait()
+
+
+def test_a_failure_reaches_the_backward_pass_of_ddp_with_its_text():
+    world = World(2)
+    models = on_each(lambda group: DistributedDataParallel(nn.Linear(2, 2), process_group=group), world.groups)
+    world.runners[0].on_rank_ended(1)
+    with pytest.raises(RuntimeError, match="the program of rank 1 has ended, while rank 0 calls all_reduce"):
+        models[0](torch.ones(2)).sum().backward()
+
+
+def test_messages_from_before_a_ranks_end_still_count():
+    world = World(2)
+    world.groups[1].send([torch.ones(1)], 0, 0)
+    world.runners[0].on_rank_ended(1)
+    assert world.groups[0].recv([torch.zeros(1)], 1, 0).get_future().wait() == [1]
+    with pytest.raises(CollectiveError, match="rank 1 has ended"):
+        world.groups[0].recv([torch.zeros(1)], 1, 0).wait()
+
+
+def test_a_timeout_names_the_missing_rank_and_spares_a_receive_that_nobody_waits_for():
+    world = World(3)
+    options = dist.BarrierOptions()
+    options.timeout = timedelta(seconds=5)
+    works = [group.barrier(options) for group in world.groups[:2]]
+    receive = world.groups[0].recv([torch.zeros(1)], 1, 0)
+    world.runners[0].pass_time(4)
+    assert not works[0].is_completed()
+    world.runners[0].pass_time(1000)
+    with pytest.raises(CollectiveError, match="rank 0 has waited 5 s for rank 2 at barrier"):
+        works[0].wait()
+    assert not receive.is_completed()
+
+
+def test_a_lost_run_fails_waiting_and_later_calls():
+    world = World(2)
+    waiting = world.groups[0].barrier()
+    world.runners[0].fail(ServerLost("it is gone"))
+    for work in waiting, world.groups[0].barrier():
+        with pytest.raises(CollectiveError, match="it is gone"):
+            work.wait()
+
+
+@pytest.mark.parametrize(
+    ("call", "named"),
+    [
+        (lambda group: dist.all_reduce(torch.ones(1), dist._make_nccl_premul_sum(2.0), group), "PREMUL_SUM"),
+        (lambda group: dist.broadcast(torch.ones(1).to_sparse(), group=group, group_src=0), "sparse tensors"),
+        (lambda group: group._get_backend(torch.device("cpu")), "_get_backend"),
+        (lambda group: dist.all_gather([torch.ones(1)], torch.ones(1), group), "a list of 1 in a group of 2"),
+        (lambda group: dist.all_gather_single(torch.ones(3), torch.ones(1), group), r"\(3,\) and \(1,\)"),
+    ],
+)
+def test_what_cannot_work_raises_with_its_name_and_leaves_the_group_usable(call, named):
+    groups = World(2).groups
+    with pytest.raises(CollectiveError, match=named):
+        call(groups[0])
+    assert on_each(lambda group: group.barrier().wait(), groups) == [True, True]
