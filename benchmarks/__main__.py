@@ -20,6 +20,7 @@ from benchmarks.harness import Unavailable
 BENCHMARKS = {
     "paced": "paced.comparison",
     "paced_compressed": "paced.comparison",
+    "paced_ddp": "paced.comparison",
     "compressed_loss": "compressed_loss.comparison",
     "whole_lora": "pooled.whole_jobs",
     "whole_full": "pooled.whole_jobs",

@@ -78,6 +78,13 @@ def compressed_speed(results: Results) -> Lines:
         yield scenario, duration(rows[0]["medians"][PLAIN]), *(_ratio(row, 2) for row in rows)
 
 
+def torchrun_programs(results: Results) -> Lines:
+    yield "One step of", "One process takes", "`--ddp` against one process", "`--ddp` against DDP on Gloo"
+    for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced_ddp")):
+        plain, ddp = (results.row("paced_ddp", f"{scenario}, a step: {side} / `--ddp`") for side in (PLAIN, "DDP"))
+        yield scenario, duration(plain["medians"][PLAIN]), _ratio(plain, 2), _ratio(ddp, 2)
+
+
 def compressed_quality(results: Results) -> Lines:
     precisions = "4 bits", "2 bits"
     yield "Task", *(f"Lost with {bits}" for bits in precisions)
@@ -186,6 +193,7 @@ TABLES = {
         gpu_pace,
         compressed_speed,
         compressed_quality,
+        torchrun_programs,
         whole_jobs,
         step_times,
         other_recipes,

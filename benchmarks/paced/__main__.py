@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.harness import interleave
 from benchmarks.paced.comparison import compare
 from benchmarks.paced.jobs import SCENARIOS, Scenario
-from benchmarks.paced.runs import DDP_SIDES, SIDES, Measurement, final_sum, measure
+from benchmarks.paced.runs import CARRIED, DDP_SIDES, SIDES, Measurement, final_sum, measure
 
 
 def parse_options() -> argparse.Namespace:
@@ -32,10 +32,10 @@ def parse_options() -> argparse.Namespace:
 
 
 def run_and_print(options: argparse.Namespace, scenario: Scenario, side: str) -> Measurement:
-    buckets = f", buckets of {scenario.bucket_mb_of(side)} MB" if side in DDP_SIDES else ""
+    buckets = f", buckets of {scenario.bucket_mb_of(side)} MB" if side in (*DDP_SIDES, CARRIED) else ""
     print(SIDES[side] + buckets, flush=True)
     run = measure(options.scenario, scenario, side, options.flags, options.keep)
-    if side == "paceline":
+    if side in ("paceline", CARRIED):
         for line in run.output.splitlines():
             print(f"  | {line}")
         print(f"  ways: {', then '.join(run.ways) or 'as given'}")

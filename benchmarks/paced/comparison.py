@@ -8,9 +8,11 @@ from collections.abc import Iterator
 
 from benchmarks.harness import interleave, row
 from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_RANK, POWERSGD_WARMUP_STEPS, SCENARIOS, Scenario
-from benchmarks.paced.runs import SIDES, Measurement, final_sum, measure, printed_speedup
+from benchmarks.paced.runs import CARRIED, SIDES, Measurement, final_sum, measure, printed_speedup
 from benchmarks.report import Row
 
+CARRIED_TARGETS = {"litgpt_8b_lora": 0.95, "diffusers_flux1_qlora_100mbit": 1.7}
+"""By scenario, the least speed of the steps under `--ddp`, as a multiple of DDP's on Gloo."""
 OUTSIDE_STEPS_TARGET = 1.4
 SPEEDUP_TOLERANCE = 0.1
 RESULT_TOLERANCE = {"float32": 0.001, "bfloat16": 0.02}
@@ -31,6 +33,30 @@ def paced_compressed(long: bool = False) -> Iterator[Row]:
     It takes about 40 minutes.
     """
     return _run_scenarios(long, compressed=True)
+
+
+def paced_ddp(long: bool = False) -> Iterator[Row]:
+    """Two jobs of `paced` in Trainer's own distributed mode: `paceline run --ddp` against Gloo and one process.
+
+    The job on the slow link has `--codec auto`. It takes about 10 minutes.
+    """
+    for name, target in CARRIED_TARGETS.items():
+        scenario = SCENARIOS[name]
+        baselines = ["plain", "ddp", *(["bf16"] if scenario.compressed else [])]
+        cases = {side: functools.partial(measure, name, scenario, side) for side in [*baselines, CARRIED]}
+        runs = interleave(cases, 5 if long else 3)
+        facts = [*_job_facts(scenario), f"DDP and `--ddp` have buckets of {scenario.bucket_mb} MB"]
+        how = "; ".join([*facts, *(_sum_facts(runs[CARRIED]) if scenario.compressed else [])])
+        carried_s = [run.paired_step_s for run in runs[CARRIED]]
+        for side in baselines:
+            yield row(
+                f"`{name}`, a step: {SIDES[side]} / {SIDES[CARRIED]}",
+                ([run.paired_step_s for run in runs[side]], carried_s),
+                target if side == "ddp" else None,
+                how=how,
+                higher_is_better=True,
+                cases=(SIDES[side], SIDES[CARRIED]),
+            )
 
 
 def _run_scenarios(long: bool, compressed: bool) -> Iterator[Row]:
@@ -86,7 +112,7 @@ def _error(found: float, expected: float) -> float:
     return abs(found / expected - 1)
 
 
-def _method(scenario: Scenario, runs: list[Measurement]) -> str:
+def _job_facts(scenario: Scenario) -> list[str]:
     job = scenario.job
     facts = [
         f"{job.layers} layers, and {job.parameters:,} trained values in {job.tensors} {job.dtype} tensors",
@@ -98,14 +124,22 @@ def _method(scenario: Scenario, runs: list[Measurement]) -> str:
         facts.append(f"the published step takes {job.step_s:g} s")
     if scenario.second_speed != 1:
         facts.append(f"the second machine has {scenario.second_speed:g} of the first one's speed")
-    facts += [str(scenario.link), f"DDP has buckets of {scenario.bucket_mb} MB"]
+    return [*facts, str(scenario.link)]
+
+
+def _sum_facts(runs: list[Measurement]) -> list[str]:
+    counts = Counter(final_sum(run.output) for run in runs)
+    return [f"the last sum of `--codec auto` was {name} in {n} of {len(runs)} runs" for name, n in counts.items()]
+
+
+def _method(scenario: Scenario, runs: list[Measurement]) -> str:
+    facts = [*_job_facts(scenario), f"DDP has buckets of {scenario.bucket_mb} MB"]
     if scenario.compressed:
         facts.append(
             f"PowerSGD has rank {POWERSGD_RANK} and buckets of {scenario.powersgd_bucket_mb} MB, and first takes "
             f"{POWERSGD_EXACT_STEPS} more steps uncompressed and {POWERSGD_WARMUP_STEPS} to warm up"
         )
-        for gradient_sum, count in Counter(final_sum(run.output) for run in runs).items():
-            facts.append(f"the last sum of `--codec auto` was {gradient_sum} in {count} of {len(runs)} runs")
+        facts += _sum_facts(runs)
     for way, count in Counter(run.ways[-1] for run in runs if run.ways).items():
         facts.append(f"paceline ended with `{way}` in {count} of {len(runs)} runs")
     if silent := sum(printed_speedup(run.output) is None for run in runs):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import json
 import os
 import re
@@ -22,7 +23,9 @@ from tests.support.raw_events import stream
 from tests.support.terminals import Terminal
 
 DDP_SIDES = {"ddp": "DDP", "bf16": "DDP with the bf16 hook", "powersgd": "DDP with PowerSGD"}
-SIDES = {"plain": "one process", **DDP_SIDES, "paceline": "paceline"}
+CARRIED = "carried"
+"""The side on which `paceline run --ddp` runs DDP's program."""
+SIDES = {"plain": "one process", **DDP_SIDES, "paceline": "paceline", CARRIED: "`--ddp`"}
 MACHINES = 2
 PORT = 7000
 RUN_FOLDER = "machine-0/runs/paced"
@@ -53,6 +56,12 @@ class Measurement(NamedTuple):
     def steady_step_s(self) -> float:
         """The median of the later half of the steps."""
         return statistics.median(self.steps_s[len(self.steps_s) // 2 :])
+
+    @property
+    def paired_step_s(self) -> float:
+        """The same for pairs of steps. Ranks that take turns in being late have long and short steps in turn."""
+        later = self.steps_s[len(self.steps_s) // 2 :]
+        return statistics.median((one + other) / 2 for one, other in itertools.pairwise(later))
 
     @property
     def outside_steps_s(self) -> float:
@@ -119,7 +128,8 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
         elif side in DDP_SIDES:
             terminals = [start(rank, program, **_ddp_variables(rank)) for rank in range(MACHINES)]
         else:
-            settings = f"--machines {MACHINES} --threads 1 --name paced --listen {namespaces.address(0)}:{PORT}"
+            way = f"--ddp --workers {MACHINES}" if side == CARRIED else f"--machines {MACHINES}"
+            settings = f"{way} --threads 1 --name paced --listen {namespaces.address(0)}:{PORT}"
             if scenario.compressed and "--codec" not in flags:
                 settings += " --codec auto"
             invitation = folder / RUN_FOLDER / "invitation"
@@ -146,14 +156,14 @@ def _program(name: str, scenario: Scenario, side: str) -> str:
     """Return the program's command. DDP's ranks divide the passes of a step, or else the rows of each pass."""
     rows = scenario.job.rows
     passes = scenario.job.passes
-    if side in DDP_SIDES:
+    if side in (*DDP_SIDES, CARRIED):
         if passes % MACHINES == 0:
             passes //= MACHINES
         elif rows % MACHINES == 0:
             rows //= MACHINES
         else:
             raise Unavailable(f"DDP cannot divide {passes} passes of {rows} rows among {MACHINES} machines.")
-    steps = scenario.steps if side == "paceline" else scenario.common_steps
+    steps = scenario.steps if side in ("paceline", CARRIED) else scenario.common_steps
     if side == "powersgd":
         steps += POWERSGD_EXACT_STEPS + POWERSGD_WARMUP_STEPS
     hook = f" --ddp-hook {side}" if side in ("bf16", "powersgd") else ""

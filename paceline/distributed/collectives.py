@@ -177,6 +177,8 @@ def combine(name: str, terms: Received, operation: str) -> Tensor:
 
 def broadcast(tensor: Tensor, root: int, rank: int, size: int) -> Collective:
     """Copy the tensor of `root` to all ranks."""
+    if tensor.is_floating_point() and tensor.itemsize == 1:  # PyTorch does the same, but only on some GPUs.
+        tensor = tensor.view(torch.uint8)
 
     def phases() -> Phases:
         received = yield [to_host([tensor]) if rank == root else _nothing(tensor.dtype)] * size

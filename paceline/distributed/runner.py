@@ -128,7 +128,8 @@ class Runner:
         self._links = links
         self._lock = threading.Lock()
         self._threads = _Threads()
-        self._sequences: dict[str, CallSequence] = {}
+        self._sequences: dict[Members, CallSequence] = {}
+        """After `destroy_process_group`, PyTorch gives a group's name to another one, which may have other ranks."""
         self._unfinished: dict[_Call, None] = {}
         self._expecting: defaultdict[tuple[str, str, int], list[_Call]] = defaultdict(list)
         self._early: defaultdict[tuple[str, str, int], list[_Message]] = defaultdict(list)
@@ -155,7 +156,7 @@ class Runner:
         parts = next(collective.phases)  # It raises for bad arguments before the call has a place in the order.
         sequence = callback_sequence.get()
         if sequence is None or sequence.group != members.name:
-            sequence = self._sequences.setdefault(members.name, CallSequence(members.name))
+            sequence = self._sequences.setdefault(members, CallSequence(members.name))
         header = Header(members.name, sequence.next_key(), 0, str(collective), program_line())
         call = self._new_call(members, collective, header, result, timeout_s)
         self._begin_phase(call, parts)

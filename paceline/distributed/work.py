@@ -116,7 +116,7 @@ class Work(dist.Work):
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block the host until the outputs are written. The runner enforces the group's timeout."""
-        timeout_s = timeout.total_seconds() if timeout else None
+        timeout_s = timeout.total_seconds() if timeout is not None and timeout > timedelta() else None
         if timeout_s is None:
             self._on_wait()
         if not self._is_done.wait(timeout_s):

@@ -83,6 +83,15 @@ def test_workers_join_a_server(shell):
     assert_one_process(paceline.Run(shell.serve_and_join(f"loop.py:train --workers 2 --args.batch {HALF['batch']}")))
 
 
+def test_a_torchrun_program_gets_the_results_of_gloo(shell):
+    program = ROOT / "tests/distributed/programs/train.py"
+    shell.run(f"paceline run --ddp --workers 2 -- python {program} found.pt")
+    torchrun = "python -m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    shell.finish(shell.start(f"{torchrun} {program} expected.pt", GLOO_SOCKET_IFNAME="lo"))
+    found, expected = (torch.load(shell.folder / name) for name in ("found.pt", "expected.pt"))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
+
+
 def test_check_accepts_the_loop(shell):
     shutil.copy(loop.__file__, shell.folder)
     shell.run("paceline check loop.py:train")

@@ -10,7 +10,7 @@ import signal
 from dataclasses import dataclass
 from typing import Literal
 
-from paceline.errors import Interrupted, NoPlace, PacelineError, StopRequested, WorkerLost, by_name
+from paceline.errors import Interrupted, NoPlace, PacelineError, ServerLost, StopRequested, WorkerLost, by_name
 from paceline.protocol.messages.ddp import NodeOrder, NodeState
 from paceline.protocol.status import Status
 
@@ -94,6 +94,12 @@ class Attempts:
         self._is_final = True
         self._signal = self._signal or number
         self.phase = "ended" if self.phase == "gathering" else "stopping"
+
+    def abandon(self) -> None:
+        """End the run without waiting for its ranks, because the serving process is leaving."""
+        if self.phase != "ended":
+            self.error = self.error or ServerLost("the serving machine has left the run", "see its output")
+            self.phase = "ended"
 
     def _admit(self, state: NodeState) -> Node:
         if self.phase == "ended" or self._is_final:

@@ -74,6 +74,9 @@ class Hub:
         self._loop.call_soon(self._attempts.stop, error, number)
 
     def close(self) -> None:
+        """Tell the remaining agents that the run has ended, and stop serving."""
+        self._loop.call_soon(self._attempts.abandon)
+        self._loop.call_soon(self._decide)
         deadline_s = time.monotonic() + FAREWELL_S
         while self._nodes and self._thread.is_alive() and time.monotonic() < deadline_s:
             time.sleep(0.01)
@@ -160,7 +163,7 @@ class Hub:
         while attempts.notices:
             text = attempts.notices.pop(0)
             self._log.write("notice", text=text)
-            for link in self._nodes:
+            for link in list(self._nodes):
                 link.send(m.Notice(text))
         if status != self._status:
             self._status = status

@@ -87,6 +87,7 @@ class DdpLauncher:
             contextlib.closing(EventLog(self.folder / "events" / "launcher.jsonl")) as log,
         ):
             log.write("job", **jobs.to_table(job))
+            log.flush()
             offer.publish(project, job, self.folder, self.say)
             error: BaseException | None = None
             try:

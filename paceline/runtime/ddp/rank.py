@@ -59,11 +59,29 @@ def prepare_rank() -> None:
                 compress_ddp_models(job.codec, is_quiet=bool(place.device.index))
         return connections[os.getpid()]
 
+    def at_exit() -> None:
+        connection = connections.get(os.getpid())
+        is_helper = connection is None and os.getpid() != os.getpgrp()  # The command leads its process group.
+        if isinstance(raised := getattr(sys, "last_value", None), Exception) and not is_helper:
+            channel.report_end(_explain(raised, None if connection is None else connection.runner.first_error))
+        if connection is not None:
+            connection.close()
+
     installation.install(place.rank, job.workers, connect)
+    atexit.register(at_exit)  # It runs after the program's own handlers, which may still make calls.
+
+
+def _explain(raised: Exception, first_error: Exception | None) -> PacelineError:
+    """Return the error for the run's last line. DDP's C++ code replaces a collective's `first_error` with its own."""
+    error = first_error if first_error is not None and type(raised) is RuntimeError else raised
+    if isinstance(error, PacelineError):
+        return error
+    text = f"{type(error).__name__}: {error}"[:MAX_ERROR_CHARACTERS]
+    return TrainError(" ".join(text.split()).encode(errors="backslashreplace").decode())
 
 
 class RankConnection:
-    """This process's links to the other ranks and to the hub. They last until it exits.
+    """This process's links to the other ranks and to the hub. They last until it exits, and calls `close`.
 
     Raises:
         PacelineError: The hub is unreachable, or the other ranks have not arrived within `timeout_s`.
@@ -74,8 +92,6 @@ class RankConnection:
         assert place is not None
         run = Invitation.read(channel.assignment.invitation)
         self._job = job
-        self._channel = channel
-        self._process = os.getpid()
         self._left: set[int] = set()
         self._error: PacelineError | None = None
         self._has_answer = threading.Event()
@@ -94,7 +110,6 @@ class RankConnection:
         links.loop.call_every(REPORT_S, self._tick)
         links.start()
         channel.end_with_supervisor(self._report_lost_agent)
-        atexit.register(self._close)
 
         if not self._has_answer.wait(timeout_s):
             what = f"the {job.workers} ranks have not all called init_process_group within {timeout_s:g} s"
@@ -178,25 +193,13 @@ class RankConnection:
             deadline_s = time.monotonic() + LAST_WORDS_S
             self._wait_until(lambda: self._links.streams[m.SERVER].is_flushed or time.monotonic() > deadline_s)
 
-    def _close(self) -> None:
-        """Leave the run. `sys.last_value` holds the program's uncaught exception, if any."""
-        if os.getpid() != self._process:
-            return
-        raised = getattr(sys, "last_value", None)
-        if raised is None:
+    def close(self) -> None:
+        """Leave the run. After an uncaught exception, which sets `sys.last_value`, nobody needs the last messages."""
+        if not hasattr(sys, "last_value"):
             for peer in self._peers:
                 self.post(peer, LEAVING, b"")
             self.flush()
-        elif isinstance(raised, Exception):
-            self._channel.report_end(self._explain(raised))
         self.runner.close(LAST_WORDS_S)
         self._report()
         self._links.close()
-
-    def _explain(self, raised: Exception) -> PacelineError:
-        """Return the error for the run's last line. DDP's C++ code replaces that of a collective with its own."""
-        cause = self.runner.first_error if type(raised) in (RuntimeError, TypeError) else None
-        if isinstance(error := cause or raised, PacelineError):
-            return error
-        text = f"{type(raised).__name__}: {raised}"[:MAX_ERROR_CHARACTERS]
-        return TrainError(text.encode(errors="backslashreplace").decode())
+        self._fail(ScriptError("the program calls torch.distributed after it has left its run"))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import secrets
 import time
 from collections.abc import Callable, Collection
@@ -24,8 +23,8 @@ from paceline.runtime.server.connection_relay import RelayNotices
 from paceline.runtime.server.machine_relay import Machine, send_rosters
 
 EXIT_S = 5.0
-"""After a rank has said goodbye, its agent gets this long to report its exit code. Otherwise the errors of the ranks
-that wait for it could be taken for the cause of a failure."""
+"""The others hear of a rank's end this much later, unless the run is stopping. Its last messages may be on their way,
+and the errors of those who wait for it must not overtake its own exit code, which is the cause."""
 
 
 @dataclass(eq=False)
@@ -36,7 +35,10 @@ class _World:
     store: KeyValueStore = field(default_factory=KeyValueStore)
     deadlocks: DeadlockWatch = field(default_factory=DeadlockWatch)
     reports: dict[int, m.RankReport] = field(default_factory=dict)
+    left_s: dict[int, float] = field(default_factory=dict)
+    """By rank, when its process said goodbye or exited."""
     ended: set[int] = field(default_factory=set)
+    """The ranks whose end the others have been told."""
     is_deadlocked: bool = False
 
 
@@ -86,8 +88,7 @@ class RankRelay:
                     machine.report_unreachable(rank, self._notices)
             case m.Shutdown() if machine in self._worlds:
                 assert machine is not None
-                world = self._worlds[machine]
-                self._loop.call_after(EXIT_S, functools.partial(self._announce_end, world, machine.rank))
+                self._worlds[machine].left_s.setdefault(machine.rank, time.monotonic())
             case m.Heartbeat() | m.MachineTraffic() | m.Shutdown():
                 pass
             case _:
@@ -118,8 +119,11 @@ class RankRelay:
                 machine.send(m.Abort("ScriptError", what, "call it on all ranks, or see that rank's output"))
             self._arrived.clear()
         for world in set(self._worlds.values()):
-            for rank in ended:
-                self._announce_end(world, rank)
+            now_s = time.monotonic()
+            world.left_s = dict.fromkeys(ended, now_s) | world.left_s
+            for rank, left_s in world.left_s.items():
+                if status.state == "stopping" or now_s - left_s > EXIT_S:
+                    self._announce_end(world, rank)
             self._look_for_deadlock(world)
 
     def _greet(self, link: Link, hello: m.MachineHello) -> None:

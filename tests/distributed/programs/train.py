@@ -1,0 +1,129 @@
+"""An ordinary program for torchrun. It never imports paceline, and rank 0 saves all results in the given file."""
+
+import argparse
+import os
+import random
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+
+def new_model(*middle):
+    torch.manual_seed(dist.get_rank())  # DDP copies the weights of rank 0.
+    return nn.Sequential(nn.Linear(20, 300), *middle, nn.Tanh(), nn.Linear(300, 300), nn.Tanh(), nn.Linear(300, 1))
+
+
+def fit(model, optimizer, epochs=2):
+    inputs = torch.randn(48, 20, generator=torch.Generator().manual_seed(0))
+    rows = TensorDataset(inputs, inputs[:, :1].sin())
+    sampler = DistributedSampler(rows)
+    for epoch in range(epochs):
+        sampler.set_epoch(epoch)
+        for x, y in DataLoader(rows, 4, sampler=sampler):
+            loss = nn.functional.mse_loss(model(x), y)
+            loss.backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+    dist.all_reduce(loss := loss.detach())
+    return loss
+
+
+def with_ddp():
+    model = DistributedDataParallel(new_model(nn.BatchNorm1d(300)), bucket_cap_mb=0.01, find_unused_parameters=True)
+    loss = fit(model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.9))
+    return model.state_dict() | {"loss": loss}
+
+
+def with_zero():
+    model = DistributedDataParallel(new_model(), gradient_as_bucket_view=True)
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.05, momentum=0.9)
+    fit(model, optimizer)
+    optimizer.consolidate_state_dict()
+    return [model.state_dict(), optimizer.state_dict()["state"] if dist.get_rank() == 0 else None]
+
+
+def with_own_hook():
+    model = DistributedDataParallel(new_model())
+    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=2, start_powerSGD_iter=2)
+    model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    fit(model, torch.optim.SGD(model.parameters(), 0.05), epochs=1)
+    return model.state_dict()
+
+
+def with_sparse_rows():
+    torch.manual_seed(0)
+    model = DistributedDataParallel(nn.Embedding(10, 3, sparse=True))
+    model(torch.tensor([0, 1 + dist.get_rank()])).square().sum().backward()
+    return model.module.weight.grad.to_dense()
+
+
+def with_uneven_inputs():
+    model = DistributedDataParallel(new_model())
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    with model.join():
+        for _ in range(2 + dist.get_rank()):
+            model(torch.ones(1, 20)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    return model.state_dict()
+
+
+def with_fsdp2():
+    model = new_model()
+    for parameter in model.parameters():
+        dist.broadcast(parameter.data, 0)
+    for module in model[0], model[2], model:
+        fully_shard(module)
+    fit(model, torch.optim.SGD(model.parameters(), 0.05))
+    dcp.save(model.state_dict(), checkpoint_id=f"shards-{os.environ['TORCHELASTIC_RUN_ID']}")  # It sends objects.
+    return {name: value.full_tensor() for name, value in model.state_dict().items()}
+
+
+def with_groups_and_objects():
+    rank, last = dist.get_rank(), dist.get_world_size() - 1
+    outer = dist.new_group([0, last], backend="gloo")
+    found = torch.tensor([1.0 + rank])
+    if rank in (0, last):
+        dist.all_reduce(found, group=outer)
+        dist.monitored_barrier(outer)
+    received = torch.zeros(1)
+    ring = [
+        dist.P2POp(dist.isend, found, (rank + 1) % (last + 1)),
+        dist.P2POp(dist.irecv, received, rank - 1 if rank else last),
+    ]
+    for work in dist.batch_isend_irecv(ring):
+        work.wait()
+    store = dist.distributed_c10d._get_default_store()
+    store.set(f"of rank {rank}", "x" * rank)
+    everyone = [None] * (last + 1)
+    dist.all_gather_object(everyone, argparse.Namespace(value=received.item() + len(store.get(f"of rank {last}"))))
+    return torch.tensor([each.value for each in everyone])
+
+
+def main():
+    parts = {name.removeprefix("with_"): part for name, part in globals().items() if name.startswith("with_")}
+    parser = argparse.ArgumentParser()
+    parser.add_argument("out", type=Path)
+    parser.add_argument("--parts", nargs="+", default=list(parts))
+    options = parser.parse_args()
+    print("unseeded:", random.random(), torch.rand(1).item())
+    dist.init_process_group("gloo")
+    assert dist.get_backend() == "gloo"
+    results = {name: parts[name]() for name in options.parts}
+    if dist.get_rank() == 0:
+        torch.save(results, options.out)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
