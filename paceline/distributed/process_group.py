@@ -16,11 +16,12 @@ from torch import Tensor
 from paceline.distributed import collectives
 from paceline.distributed.collectives import Collective, CollectiveError, unsupported
 from paceline.distributed.runner import Members, Runner
-from paceline.distributed.work import Work
+from paceline.distributed.work import Work, never_compiled
 
 BACKEND = "paceline"
 
 
+@never_compiled
 class CollectiveGroup(dist.ProcessGroup):
     """A process group with all collectives. A subclass implements `start`, which carries their messages.
 
@@ -175,6 +176,7 @@ class CollectiveGroup(dist.ProcessGroup):
         return tensor.detach().split(rows)
 
 
+@never_compiled
 class LinkGroup(CollectiveGroup):
     """A process group whose calls are asynchronous, and travel over a `Runner`'s links.
 
@@ -194,6 +196,11 @@ class LinkGroup(CollectiveGroup):
     def group_name(self) -> str:
         """PyTorch would ask a C++ backend, of which this group has none."""
         return self._members.name
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """As for `group_name`. PyTorch sends objects and asynchronous checkpoints only if the CPU is among them."""
+        return [torch.device(kind) for kind in dist.Backend.backend_capability.get(BACKEND, ["cpu"])]
 
     def start(self, collective: Collective, result: Sequence[Tensor], options: Any) -> Work:
         own_timeout = getattr(options, "timeout", timedelta())  # It is negative unless the caller has set it.

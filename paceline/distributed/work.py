@@ -4,19 +4,34 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from paceline.distributed.collectives import CollectiveError
+
+Class = TypeVar("Class", bound=type)
+
+
+def never_compiled(cls: Class) -> Class:
+    """Hide from `torch.compile` the methods with which a class replaces PyTorch's C++ ones.
+
+    A compiled DDP model calls them through C++, and the compiler would take their frames for a part of the model.
+    Unlike `torch.compiler.disable`, this wrapper imports the compiler only at its first call.
+    """
+    for name, member in list(vars(cls).items()):
+        if inspect.isfunction(member) and not name.startswith("__") and hasattr(cls.__base__, name):
+            setattr(cls, name, torch._disable_dynamo(member))
+    return cls
 
 
 @dataclass(frozen=True)
@@ -42,6 +57,7 @@ callback_sequence: ContextVar[CallSequence | None] = ContextVar("callback_sequen
 """The sequence of the callback that this thread is running, if any."""
 
 
+@never_compiled
 class Future(torch.futures.Future[Any]):
     """A future that gives each callback of `then` a `CallSequence` of its own."""
 
@@ -84,6 +100,7 @@ class _FutureError(CollectiveError):
         raise self
 
 
+@never_compiled
 class Work(dist.Work):
     """A call in progress. The runner calls `finish` once.
 

@@ -43,6 +43,12 @@ def with_ddp():
     return model.state_dict() | {"loss": loss}
 
 
+def with_compiled_ddp():
+    model = DistributedDataParallel(new_model(nn.BatchNorm1d(300)))  # Its forward pass broadcasts the buffers.
+    fit(torch.compile(model, backend="eager"), torch.optim.SGD(model.parameters(), 0.05), epochs=1)
+    return model.state_dict()
+
+
 def with_zero():
     model = DistributedDataParallel(new_model(), gradient_as_bucket_view=True)
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.05, momentum=0.9)
@@ -84,7 +90,8 @@ def with_fsdp2():
     for module in model[0], model[2], model:
         fully_shard(module)
     fit(model, torch.optim.SGD(model.parameters(), 0.05))
-    dcp.save(model.state_dict(), checkpoint_id=f"shards-{os.environ['TORCHELASTIC_RUN_ID']}")  # It sends objects.
+    folder = f"shards-{os.environ['TORCHELASTIC_RUN_ID']}"
+    dcp.async_save(model.state_dict(), checkpoint_id=folder).result()  # It sends objects from another thread.
     return {name: value.full_tensor() for name, value in model.state_dict().items()}
 
 
