@@ -12,6 +12,7 @@ from rich.console import Console
 
 from paceline.cli.shared import Json, Sets
 from paceline.cli.training import job_from_arguments
+from paceline.errors import JobError
 
 if TYPE_CHECKING:
     from paceline.job import Job
@@ -56,6 +57,9 @@ def _job_of_command(sets: list[str]) -> Job:
     settings = jobs.with_sets({}, tuple(sets))
     if "argv" in settings and "script" not in settings:
         settings["command"] = settings.pop("argv")
+    if settings.get("ddp"):
+        what = "`paceline check` compares with one process, and a run with --ddp has the result of torchrun instead"
+        raise JobError(what, "start it with `paceline run --ddp`, and compare its output with torchrun's")
     return jobs.job(**{"machines": 2} | settings)
 
 

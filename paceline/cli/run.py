@@ -88,5 +88,8 @@ def _job(job_file: str, sets: list[str], resume: str) -> Job:
     if job_file or resume:
         return job_from_arguments(job_file, sets, resume)
     settings = jobs.with_sets({}, tuple(sets))
+    for key in settings.keys() & {"nproc_per_node", "nnodes", "num_processes"}:
+        fix = "give the number of ranks as --ddp --workers N, or put that launcher and its flags after `--`"
+        raise JobError(f"--{key} is a flag of another launcher", fix)
     is_given = settings.keys() & {*SETTINGS_OF_WORKERS, "parallel"} or any(map(jobs.is_parallel_key, settings))
     return jobs.job(**(settings if is_given else {"machines": 2} | settings))

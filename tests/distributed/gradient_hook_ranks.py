@@ -9,6 +9,7 @@ import contextlib
 import gc
 import logging
 import math
+import os
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -289,7 +290,8 @@ def main() -> None:
     found = {dist.get_world_size(group): run_cases(group, device, books) for group in groups}
     torch.save(found, folder / f"{rank}.pt")
     dist.barrier()
-    dist.destroy_process_group()
+    dist.barrier()
+    os._exit(0)  # Gloo sometimes aborts while Python exits.
 
 
 if __name__ == "__main__":

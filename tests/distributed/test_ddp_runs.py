@@ -122,6 +122,30 @@ def test_a_program_may_initialize_again_and_make_calls_at_its_exit(folder):
     assert execute(folder, "paceline run --ddp --workers 2 -- python faults.py starts_anew").count("at exit 2.0") == 2
 
 
+def test_an_emulated_slow_link_makes_the_automatic_codec_compress(folder):
+    flags = "--ddp --codec auto --network '4mbit 5ms'"  # A gradient takes 0.8 s, which is a thousand times its pass.
+    assert "the gradient sum now takes" in execute(folder, f"paceline run {flags} -- python train.py out --parts zero")
+
+
+def test_a_different_script_on_another_machine_gets_a_warning(folder):
+    (folder / "one.py").write_text("print(1)")
+    (folder / "other.py").write_text("print(2)")
+    with Terminal(folder, "paceline run --ddp --listen 127.0.0.1:0 --name r -- one.py") as run:
+        run.wait_for((folder / "runs/r/invitation").exists)
+        with join(folder, "-- other.py") as joined:
+            assert "differs from the first machine's" in joined.expect_exit()
+        assert "differs from the first machine's" in run.expect_exit()
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [("check --ddp", "result of torchrun"), ("run --ddp --nproc-per-node 2", "flag of another launcher")],
+)
+def test_a_command_that_cannot_apply_says_what_to_use(words, said, capsys):
+    assert run_cli([*words.split(), "--", "train.py"]) == 2
+    assert said in capsys.readouterr().err
+
+
 def test_copies_that_never_form_a_group_get_a_warning(folder):
     assert "did not train together" in execute(folder, "paceline run --ddp --workers 2 -- python -c pass")
 

@@ -35,6 +35,8 @@ from tests.support.ranks import run_ranks
 from tests.support.said import warnings_in
 
 REFUSED = [
+    ("ddp", {"ddp": True, "command": ["train.py"]}),
+    ("max_restarts", {"max_restarts": 1}),
     ("autotune", {"autotune": True}),
     ("codec", {"codec": "topk:1%"}),
     ("codec", {"codec": "int4", "cuts": "1"}),

@@ -171,9 +171,9 @@ def test_the_arrangement(flags: str, own: dict, expected: tuple[int, int, int]) 
         ("--nnodes 3", {"workers": 2, "listen": True}, "--workers 2.*--nnodes 3"),
         ("--standalone", {"listen": True}, "--standalone.*--listen"),
         ("--nnodes 1", {"workers": 2, "listen": True}, "--nnodes 1.*--listen"),
-        ("", {"workers": 2, "devices": 3}, "--workers 2.*--devices 3"),
-        ("", {"workers": 2, "devices": 2, "listen": True}, "--devices 2.*--workers 2.*nobody could join"),
-        ("", {"workers": 2, "devices": 3, "listen": True}, "--devices 3.*--workers 2"),
+        ("", {"workers": 2, "devices": 3}, r"--workers 2.*--devices \(3 here\)"),
+        ("", {"workers": 2, "devices": 2, "listen": True}, r"--devices \(2 here\).*--workers 2.*nobody could join"),
+        ("", {"workers": 2, "devices": 3, "listen": True}, r"--devices \(3 here\).*--workers 2"),
         ("--max-restarts 0", {"restarts": 1}, "--max-restarts 1.*--max-restarts 0"),
     ],
 )

@@ -15,6 +15,7 @@ from paceline.protocol.messages.ddp import NodeOrder, NodeState
 from paceline.protocol.status import Status
 
 LOST_FIX = "start the run again. With --max-restarts, it waits for another machine to join, and restarts the program"
+SCRIPT_FIX = "unless you intend that, copy it again, or use --offer-project and `join --fetch`"
 
 
 @dataclass(eq=False)
@@ -112,8 +113,8 @@ class Attempts:
         if self.phase != "gathering" and not may_replace:
             free = 0
         if not free:
-            fix = "start it with more --workers, or with --max-restarts to replace a lost machine"
-            raise NoPlace(f"the run has all its {self._workers} ranks", fix)
+            more = ", or with more --max-restarts so that it can replace a lost machine" if absent else ""
+            raise NoPlace(f"the run has all its {self._workers} ranks", f"start it with more --workers{more}")
         if not 0 < state.ranks <= free:
             what = f"this machine offers {state.ranks} ranks, and the run lacks {free}"
             raise NoPlace(what, f"join with --devices {free}, or start the run with more --workers")
@@ -122,6 +123,8 @@ class Attempts:
         if self.phase == "running":  # It replaces a node whose ranks have finished, and which nothing needs.
             raise NoPlace("the run is about to end", "see its outcome on the serving machine")
         self.notices.append(f"{state.name} has joined with {_count(state.ranks)}")
+        if state.script and self._first.state.script not in ("", state.script):
+            self.notices.append(f"the script on {state.name} differs from the first machine's; {SCRIPT_FIX}")
         self.nodes[state.node] = Node(state)
         return self.nodes[state.node]
 

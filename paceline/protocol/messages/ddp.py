@@ -37,6 +37,7 @@ class NodeState(Message, frozen=True, tag="NodeState"):
         node: A random id of the agent.
         name: Its host's name.
         ranks: The number of ranks that it starts.
+        script: The hash of the Python file that its command names, if any.
         attempt: The attempt that it has started last, to which the remaining fields refer.
         ended: The global ranks whose processes have exited.
         failure: The first of them with an error.
@@ -47,6 +48,7 @@ class NodeState(Message, frozen=True, tag="NodeState"):
     name: str
     ranks: int
     protocol: int
+    script: str = ""
     attempt: int = -1
     ended: tuple[int, ...] = ()
     failure: RankFailure | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import math
 import os
@@ -52,7 +53,9 @@ class Agent:
     """
 
     def __init__(self, job: Job, rank_command: RankCommand, ranks: int, is_first: bool) -> None:
-        self.state = m.NodeState(secrets.token_hex(8), socket.gethostname(), ranks, m.PROTOCOL)
+        self.state = m.NodeState(
+            secrets.token_hex(8), socket.gethostname(), ranks, m.PROTOCOL, _script_hash(rank_command)
+        )
         self.is_admitted = False
         self._job = job
         self._command = rank_command
@@ -228,3 +231,11 @@ class Agent:
         if job.threads:
             environment |= dict.fromkeys(THREADS, str(job.threads))
         return environment
+
+
+def _script_hash(rank_command: RankCommand) -> str:
+    """Hash the command's script. Its line endings do not count, because a checkout may change them."""
+    script = next((word for word in rank_command.words if word.endswith(".py")), "")
+    with contextlib.suppress(OSError):
+        return hashlib.sha256(Path(script).read_bytes().replace(b"\r\n", b"\n")).hexdigest()
+    return ""

@@ -122,7 +122,7 @@ def _requested_total(command: RankCommand, workers: int | None) -> _Count | None
 
 def _requested_local(command: RankCommand, devices: int | None) -> _Count | None:
     if command.ranks_per_node is None:
-        return None if devices is None else _Count(devices, f"--devices {devices}")
+        return None if devices is None else _Count(devices, f"--devices ({devices} here)")
     source = command.source("ranks_per_node")
     if devices not in (None, command.ranks_per_node):
         what = f"--devices {devices} contradicts {source}, which makes {command.ranks_per_node} on each machine"

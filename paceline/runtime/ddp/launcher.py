@@ -79,7 +79,8 @@ class DdpLauncher:
         job = self.job
         began_s = time.monotonic()
         project = offer.prepare(job, None)
-        hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN))
+        # The ranks slow their own links down, so the listener needs no emulated host.
+        hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN, network=""))
         with (
             hosts.listeners() as ([listener], [address]),
             make_or_reopen(job, None) as (self.folder, _),

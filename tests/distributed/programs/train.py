@@ -129,6 +129,8 @@ def main():
     if dist.get_rank() == 0:
         torch.save(results, options.out)
     dist.barrier()
+    if "GLOO_SOCKET_IFNAME" in os.environ:  # Real Gloo sometimes aborts while Python exits.
+        os._exit(0)
     dist.destroy_process_group()
 
 

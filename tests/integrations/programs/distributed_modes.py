@@ -68,3 +68,6 @@ def with_trainer(out):
 
 if __name__ == "__main__":
     globals()[f"with_{sys.argv[1]}"](sys.argv[2])
+    if "GLOO_SOCKET_IFNAME" in os.environ:  # Real Gloo sometimes aborts while Python exits.
+        torch.distributed.barrier()
+        os._exit(0)
