@@ -1,7 +1,7 @@
 """Take the launcher off a command, and reconcile its flags with paceline's.
 
 paceline starts the ranks itself, so it never runs `torchrun` or `accelerate launch`. Each of their flags either keeps
-its meaning or is refused by name. torch and accelerate are imported only for a command that names their launcher.
+its meaning or raises an error that names it. torch and accelerate are imported only for their own launchers.
 """
 
 from __future__ import annotations

@@ -241,7 +241,8 @@ class Copies:
             return Copy(words, self._environment(assignment), link, log)
 
     def _environment(self, assignment: Assignment) -> dict[str, str]:
-        job, environment = self._job, prepared_environment() | hash_seed_variables()
+        job = self._job
+        environment = prepared_environment() | hash_seed_variables()
         processes = 1 if job.machines > 1 else job.parallel.ranks
         environment |= {
             channel.SEED: str(job.seed),
