@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import queue
 import threading
 import time
 import weakref
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from paceline.distributed import collectives
 from paceline.distributed.collectives import Collective, CollectiveError
+from paceline.distributed.threads import GrowingThreadPool
 from paceline.distributed.work import CallSequence, Work, callback_sequence, is_in_backward_pass
 from paceline.errors import PacelineError
 from paceline.model.tensor_bytes import Bytes, as_bytes, from_bytes
@@ -26,8 +26,6 @@ from paceline.parallel.program_line import at_line, program_line
 from paceline.protocol import messages as m
 
 SAME_CALLS = "make the same calls of torch.distributed on all ranks, in the same order and with the same sizes"
-
-IDLE_THREAD_S = 30.0
 
 
 class Links(Protocol):
@@ -127,7 +125,7 @@ class Runner:
         self.first_error: Exception | None = None
         self._links = links
         self._lock = threading.Lock()
-        self._threads = _Threads()
+        self._threads = GrowingThreadPool()
         self._sequences: dict[Members, CallSequence] = {}
         """After `destroy_process_group`, PyTorch gives a group's name to another one, which may have other ranks."""
         self._unfinished: dict[_Call, None] = {}
@@ -408,45 +406,6 @@ class Runner:
                 group=() if call is None else call.members.ranks,
                 missing=() if call is None else tuple(sorted(call.missing)),
             )
-
-
-class _Threads:
-    """Runs each task at once, in an idle thread or a new one, because a future's callback may wait for another task.
-
-    A `ThreadPoolExecutor` would refuse the collectives of a program's exit handlers.
-    """
-
-    def __init__(self) -> None:
-        self._tasks: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
-        self._changed = threading.Condition()
-        self._threads = 0
-        self._busy = 0
-
-    def run(self, task: Callable[[], object]) -> None:
-        with self._changed:
-            self._busy += 1
-            if self._busy > self._threads:
-                self._threads += 1
-                threading.Thread(target=self._work, name="paceline-collective", daemon=True).start()
-            self._tasks.put(task)
-
-    def wait_until_idle(self, timeout_s: float) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: not self._busy, timeout_s)
-
-    def _work(self) -> None:
-        while True:
-            try:
-                self._tasks.get(timeout=IDLE_THREAD_S)()
-            except queue.Empty:
-                with self._changed:
-                    if self._threads > self._busy:
-                        self._threads -= 1
-                        return
-            else:
-                with self._changed:
-                    self._busy -= 1
-                    self._changed.notify_all()
 
 
 def _slot(header: Header) -> tuple[str, str, int]:

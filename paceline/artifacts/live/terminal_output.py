@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -43,6 +44,12 @@ class MergedErrors:
                     self._shown[line] += 1
                     shown.append(line)
         return b"".join(shown)
+
+    def show(self, device: int, data: bytes) -> None:
+        """Write the result of `add` to this process's stderr."""
+        shown = self.add(device, data)
+        with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:  # The terminal may be gone.
+            stderr.write(shown)
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ import math
 import random
 import socket
 import time
+from collections.abc import Callable
 
 from paceline.comm import transport
 from paceline.comm.transport.dialer import DOCTOR
@@ -73,6 +74,36 @@ class Backoff:
         time.sleep(min(left_s, self._delay_s * jitter))
         self._delay_s = min(2 * self._delay_s, MAX_DELAY_S)
         return True
+
+
+def redial(
+    dial: Callable[[], socket.socket], reason: str, limit_s: float, refused_s: float, is_ending: Callable[[], bool]
+) -> socket.socket | None:
+    """Dial the run until it answers, for a link that needs no rejoin handshake. Return None once `is_ending`.
+
+    Args:
+        reason: Why the link was lost.
+        limit_s: The job's `reconnect_s`.
+        refused_s: A port that refuses connections for so long means that the run has ended.
+
+    Raises:
+        ServerLost: One of the two times is up.
+    """
+    logger.warning("%s; reconnecting for up to %g s (reconnect_s)", reason, limit_s)
+    backoff = Backoff(limit_s)
+    refused_since_s = math.inf
+    while time.monotonic() - refused_since_s <= refused_s and backoff.sleep() and not is_ending():
+        try:
+            sock = dial()
+        except UNREACHABLE as error:
+            reason = error.what
+        else:
+            logger.info("reconnected to the run")
+            return sock
+        refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
+    if is_ending():
+        return None
+    raise ServerLost(f"this machine could not reconnect: {reason}", GIVE_UP_FIX)
 
 
 class Reconnector:

@@ -140,15 +140,11 @@ def _supervise(assignment: Assignment, count: int) -> None:
     """Pass on the copies' output and this process's signals. Raise the error of the first copy that fails."""
     events, merged, ready = signals.EventQueue[int](), MergedErrors(), detach.ReadySignal()
 
-    def show(index: int, data: bytes) -> None:
-        with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:  # The terminal may be gone.
-            stderr.write(merged.add(index, data))
-
     with (
         events.listening(signal.SIGINT, signal.SIGINT),
         events.listening(signal.SIGTERM, signal.SIGTERM),
         socket_folder() as folder,
-        contextlib.closing(Copies(assignment, count, Path(folder), Path(folder), show)) as copies,
+        contextlib.closing(Copies(assignment, count, Path(folder), Path(folder), merged.show)) as copies,
     ):
         while copies.is_running:
             if number := events.get(POLL_S):

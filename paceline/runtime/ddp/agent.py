@@ -160,8 +160,7 @@ class Agent:
                 copy.send_signal(signal.SIGKILL)
             code = copy.exit_code()
             if output := copy.new_output():
-                with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:  # The terminal may be gone.
-                    stderr.write(self._output.add(rank, output))
+                self._output.show(rank, output)
             if code is not None:
                 del self._copies[rank]
                 self._record_end(rank, self._failure_of(rank, copy, code) if code else None)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import math
 import socket
 import threading
 import time
@@ -11,12 +9,11 @@ from collections.abc import Callable
 
 from paceline.comm import transport
 from paceline.comm.transport import Link
-from paceline.exchange.client.reconnection import ATTEMPT_S, GIVE_UP_FIX, REFUSED_S, UNREACHABLE, Backoff
+from paceline.errors import ServerLost
+from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, redial
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
-
-logger = logging.getLogger(__name__)
 
 CLOSED_PORT_S = 2 * REFUSED_S
 """A port that refuses connections for so long means that the run has ended. A firewall may do that for a while."""
@@ -27,6 +24,9 @@ class HubLink:
 
     Args:
         on_message: Receives the hub's messages in that thread, and an `Abort` if the hub stays unreachable.
+
+    Attributes:
+        hub_host: The address at which the first connection has reached the hub.
 
     Raises:
         AddressError, AuthError: The first connection fails.
@@ -43,6 +43,7 @@ class HubLink:
         self._is_ending = threading.Event()
         self._ticked_s = time.monotonic()
         sock = self._dial()
+        self.hub_host: str = sock.getpeername()[0]
         self._loop = transport.EventLoop()
         self._attach(sock)
         self._loop.call_every(job.lease_s / 4, self._tick)
@@ -64,9 +65,7 @@ class HubLink:
         self._state = state
 
     def _dial(self) -> socket.socket:
-        sock = transport.connect_to_server(self._invited.address, self._invited.token, ATTEMPT_S)
-        self.hub_host = sock.getpeername()[0]
-        return sock
+        return transport.connect_to_server(self._invited.address, self._invited.token, ATTEMPT_S)
 
     def _attach(self, sock: socket.socket) -> None:
         self._link = self._loop.attach(sock, m.DECODER, self._on_message, self._on_closed)
@@ -95,17 +94,10 @@ class HubLink:
             threading.Thread(target=self._reconnect, args=(reason,), name="paceline-redial", daemon=True).start()
 
     def _reconnect(self, reason: str) -> None:
-        logger.warning("%s; reconnecting for up to %g s (reconnect_s)", reason, self._job.reconnect_s)
-        backoff = Backoff(self._job.reconnect_s)
-        refused_since_s = math.inf
-        while time.monotonic() - refused_since_s < CLOSED_PORT_S and backoff.sleep() and not self._is_ending.is_set():
-            try:
-                sock = self._dial()
-            except (*UNREACHABLE, OSError) as error:
-                reason = getattr(error, "what", str(error))
-                refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
-            else:
-                logger.info("reconnected to the run")
-                self._loop.call_soon(self._attach, sock)
-                return
-        self._deliver(m.Abort("ServerLost", f"this machine could not reconnect: {reason}", GIVE_UP_FIX))
+        try:
+            sock = redial(self._dial, reason, self._job.reconnect_s, CLOSED_PORT_S, self._is_ending.is_set)
+        except ServerLost as error:
+            self._deliver(m.Abort(ServerLost.__name__, error.what, error.fix))
+            return
+        if sock is not None:
+            self._loop.call_soon(self._attach, sock)

@@ -106,12 +106,7 @@ class _Count(NamedTuple):
 
 
 def _requested_total(command: RankCommand, workers: int | None) -> _Count | None:
-    total = None
-    if command.ranks:
-        total = _Count(command.ranks, command.source("ranks"))
-    elif command.ranks_per_node and command.nodes:
-        source = f"{command.source('ranks_per_node')} with {command.source('nodes')}"
-        total = _Count(command.ranks_per_node * command.nodes, source)
+    total = _Count(command.ranks, command.source("ranks")) if command.ranks else None
     if workers is None:
         return total
     if total and total.number != workers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import math
 import os
 import secrets
 import sys
@@ -107,6 +108,7 @@ class RankConnection:
         links.on_message = self._on_message
         links.on_server = self._on_server
         links.on_lost = self._fail
+        links.refused_s = math.inf  # This node's agent decides when the run has ended.
         links.loop.call_every(REPORT_S, self._tick)
         links.start()
         channel.end_with_supervisor(self._report_lost_agent)

@@ -142,6 +142,4 @@ class _Processes:
     def _show_errors(self) -> None:
         readers = [reader for reader, _ in self._pipes]
         for reader in select.select(readers, [], [], POLL_S)[0]:
-            shown = self._errors.add(readers.index(reader), os.read(reader, READ_BYTES))
-            with contextlib.suppress(OSError), open(2, "wb", closefd=False) as stderr:  # The terminal may be gone.
-                stderr.write(shown)
+            self._errors.show(readers.index(reader), os.read(reader, READ_BYTES))

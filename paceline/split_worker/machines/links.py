@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import hmac
-import logging
 import math
 import socket
 import threading
@@ -23,7 +22,7 @@ from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.transport import Link
 from paceline.errors import FrameError, PacelineError, ServerLost, TrainError
-from paceline.exchange.client.reconnection import ATTEMPT_S, GIVE_UP_FIX, REFUSED_S, UNREACHABLE, Backoff
+from paceline.exchange.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHABLE, redial
 from paceline.exchange.client.routes import DIRECT_S
 from paceline.job import Job
 from paceline.log import notice
@@ -31,8 +30,6 @@ from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, WINDOW_BYTES, MachineStream
 from paceline.protocol.status import Status
 from paceline.split_worker.ranks.links import close_in_forks
-
-logger = logging.getLogger(__name__)
 
 POLL_S = 0.005
 
@@ -56,6 +53,7 @@ class MachineLinks:
         on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable, or if a message does not fit in memory.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
+        refused_s: For how long a closed port may be dialled. A run with checkpoints may resume at any time.
     """
 
     def __init__(
@@ -65,6 +63,7 @@ class MachineLinks:
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
         self.is_offline = False
+        self.refused_s = math.inf if any(job.saves) else REFUSED_S
         self._paused_at_s = math.inf
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
@@ -278,24 +277,14 @@ class MachineLinks:
 
     def _reconnect(self, reason: str) -> None:
         """Dial server 0 until it answers. Runs in a thread of its own."""
-        limit_s = self._job.reconnect_s
-        logger.warning("%s; reconnecting for up to %g s (reconnect_s)", reason, limit_s)
-        backoff, refused_since_s = Backoff(limit_s), math.inf
-        while backoff.sleep() and not self._is_ending.is_set():
-            try:
-                sock = transport.connect_to_server(self._address, self._token, ATTEMPT_S)
-                self.loop.call_soon(self._attach_server, sock)
-            except UNREACHABLE as error:
-                reason = error.what
-            else:
-                logger.info("reconnected to the run")
-                return
-            refused_since_s = min(refused_since_s, time.monotonic()) if "ECONNREFUSED" in reason else math.inf
-            may_return = any(self._job.saves) or self._job.ddp  # A rank's own command decides when to give up.
-            if not may_return and time.monotonic() - refused_since_s > REFUSED_S:
-                break
-        if not self._is_ending.is_set():
-            self.on_lost(ServerLost(f"this machine could not reconnect: {reason}", GIVE_UP_FIX))
+        dial = functools.partial(transport.connect_to_server, self._address, self._token, ATTEMPT_S)
+        try:
+            sock = redial(dial, reason, self._job.reconnect_s, self.refused_s, self._is_ending.is_set)
+        except ServerLost as error:
+            self.on_lost(error)
+            return
+        if sock is not None:
+            self.loop.call_soon(self._attach_server, sock)
 
     # Direct connections -----------------------------------------------------------------------------------------------
 
