@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from paceline.job import Job
     from paceline.runtime.launch.machine_options import MachineOptions
 
-SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune", "ddp"}
+SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune"}
 """Without one of these, a run has two machines, which keep the program's batch and so its result."""
 
 
@@ -92,4 +92,4 @@ def _job(job_file: str, sets: list[str], resume: str) -> Job:
         fix = "give the number of ranks as --ddp --workers N, or put that launcher and its flags after `--`"
         raise JobError(f"--{key} is a flag of another launcher", fix)
     is_given = settings.keys() & {*SETTINGS_OF_WORKERS, "parallel"} or any(map(jobs.is_parallel_key, settings))
-    return jobs.job(**(settings if is_given else {"machines": 2} | settings))
+    return jobs.job(**(settings if is_given or settings.get("ddp") else {"machines": 2} | settings))

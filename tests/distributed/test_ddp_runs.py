@@ -15,6 +15,7 @@ from paceline import job as jobs
 from paceline.artifacts.watch.formatting import tables
 from paceline.artifacts.watch.monitor import Monitor
 from paceline.cli.entry_point import run as run_cli
+from paceline.cli.run import _job as job_of_flags
 from paceline.errors import JobError
 from tests.support.models import wait_for
 from tests.support.terminals import Terminal, execute
@@ -144,6 +145,11 @@ def test_a_different_script_on_another_machine_gets_a_warning(folder):
 def test_a_command_that_cannot_apply_says_what_to_use(words, said, capsys):
     assert run_cli([*words.split(), "--", "train.py"]) == 2
     assert said in capsys.readouterr().err
+
+
+def test_only_a_true_ddp_replaces_the_default_of_two_machines():
+    found = [job_of_flags("", ['command=["a.py"]', f"ddp={text}"], "") for text in ("true", "false")]
+    assert [each.machines for each in found] == [1, 2]
 
 
 def test_copies_that_never_form_a_group_get_a_warning(folder):
