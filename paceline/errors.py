@@ -74,6 +74,10 @@ class WayTooLarge(TrainError):
     """A machine ran out of memory in the first step. The run restarts, and its machines choose a smaller way."""
 
 
+class TooFewMachines(WayTooLarge):
+    """The model does not fit on those of a range of `machines` that are present. The run waits for another one."""
+
+
 class NoPlace(PacelineError):
     """A worker cannot join, because the run is full or has ended."""
 

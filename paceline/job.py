@@ -212,7 +212,8 @@ class Job:
     """The experiment tracker that receives the settings and metrics. Its failure never stops training."""
     machines: int = 1
     """The number of joined machines that form one worker. The script sees one process. Unless `parallel` gives a split,
-    they measure themselves, and divide each batch, form a pipeline or leave machines out, whichever is fastest."""
+    they measure themselves, and divide each batch, form a pipeline or leave machines out, whichever is fastest.
+    With a range such as "1:4", they may come and go."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
     changes to gradients may not average as in one process. "auto" warns, but refuses a machine that joins with other
@@ -237,11 +238,25 @@ class Job:
     collectives, so the batch, the checkpoints and the result are the program's own."""
     max_restarts: int = 0
     """With `ddp`, how often all ranks start again after one has failed or a machine was lost, as under torchrun."""
+    fewest_machines: int = 0
+    """The minimum of a range of `machines`, which is then the maximum; 0 means that the run needs all of them."""
+    hosts: list[str] = field(default_factory=list)
+    """The other machines, which `paceline run` starts over ssh, as in "gpu2,me@rented:2222"."""
+    remote_python: str = ""
+    """The Python that has paceline on the `hosts`. By default, it is looked for in the usual places."""
+    remote_folder: str = ""
+    """The folder on the `hosts` that receives the project."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
-        if bounds := values.worker_range(self.workers):
+        if bounds := values.count_range("workers", self.workers):
             fields["workers"], fields["most_workers"] = bounds
+        if bounds := values.count_range("machines", self.machines):
+            fewest, most = bounds
+            if not fewest:
+                raise JobError(f"machines = {self.machines!r}", 'begin the range with 1 or more, as in "1:4"')
+            fields["machines"] = most
+            fields["fewest_machines"] = fewest if fewest < most else 0
         for key, kind in values.field_types(Job).items():
             if kind is not Parallel:
                 fields[key] = values.convert(DOCUMENTED_NAMES.get(key, key), kind, fields[key])
@@ -319,6 +334,11 @@ class Job:
     def is_pooled(self) -> bool:
         """Whether several machines form the run's only worker."""
         return self.machines > 1 and self.max_workers == 1
+
+    @property
+    def has_elastic_machines(self) -> bool:
+        """Whether `machines` is a range, so that the run's only worker may have fewer than `machines`."""
+        return 0 < self.fewest_machines < self.machines
 
     @property
     def chooses_split(self) -> bool:
@@ -473,6 +493,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         if key not in names:
             known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
+    if "machines" in changes:  # A fixed number replaces a range.
+        changes.setdefault("fewest_machines", 0)
     base = base or Job()
     was_named = {"workers": base.names_workers, "save_every": base.names_save_every}
     kept = {name: getattr(base, name) for name in names if was_named.get(name, True)}
@@ -529,6 +551,8 @@ def with_sets(table: dict[str, Any], sets: tuple[str, ...]) -> dict[str, Any]:
     sets = tuple(text for text in sets if not text.startswith("preset="))
     if named:
         result |= presets.settings(named[-1], with_sets(table, sets).get("workers", Job.workers))
+    if any(text.startswith("machines=") for text in sets):  # A fixed number replaces a range.
+        result.pop("fewest_machines", None)
     for text in sets:
         path, equals, value = text.partition("=")
         if not equals or not path.strip():
@@ -551,7 +575,7 @@ def with_sets(table: dict[str, Any], sets: tuple[str, ...]) -> dict[str, Any]:
             place = place[key]
         if keys == ["when", "kind"]:
             place.clear()
-        is_text = len(keys) == 1 and (values.field_types(Job).get(keys[0]) is str or keys[0] == "workers")
+        is_text = len(keys) == 1 and (values.field_types(Job).get(keys[0]) is str or keys[0] in ("workers", "hosts"))
         place[keys[-1]] = value.strip().strip('"') if is_text else toml_value(value.strip())
     return result
 

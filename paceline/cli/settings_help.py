@@ -30,7 +30,7 @@ GROUPS = {
         "scheduler_steps",
     ),
     "Local SGD": ("autotune", "every", "outer", "parts", "delay", "mix", "merge"),
-    "Large models": ("machines", "parallel", "precision", "recompute"),
+    "Large models": ("machines", "fewest_machines", "parallel", "precision", "recompute"),
     "Programs written for torchrun": ("ddp", "max_restarts"),
     "Fault tolerance": (
         "on_loss",
@@ -45,6 +45,7 @@ GROUPS = {
         "reconnect_s",
         "start_s",
     ),
+    "Machines over ssh": ("hosts", "remote_python", "remote_folder"),
     "Addresses": ("listen", "advertise", "host", "port", "tls"),
     "Communication": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),
     "Monitoring": ("log_with",),

@@ -17,14 +17,14 @@ MIN_BITS_PER_S = 10_000.0
 RANGES = {
     "workers": (1, 1_000_000), "most_workers": (0, 1_000_000), "lanes": (1, 64), "threads": (0, 4096),
     "accumulate": (1, math.inf), "piece_bytes": (1, math.inf), "keep": (1, math.inf), "batch_size": (0, math.inf),
-    "recompute": (0, math.inf), "machines": (1, 64), "max_restarts": (0, math.inf),
+    "recompute": (0, math.inf), "machines": (1, 64), "fewest_machines": (0, 64), "max_restarts": (0, math.inf),
 }  # fmt: skip
 MAX_SERVERS = 65_535
 MAX_NAME_BYTES = 255
 
 DDP_SETTINGS = (
     "ddp", "command", "workers", "max_restarts", "codec", "listen", "advertise", "tls", "network", "offer_project",
-    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s",
+    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python", "remote_folder",
 )  # fmt: skip
 """The settings that apply with `ddp`. The program itself decides what the others would."""
 MAX_DDP_RANKS = 64
@@ -34,6 +34,7 @@ def check(job: Any) -> None:
     """Raise JobError for the first invalid setting of a Job."""
     _check_ddp(job)
     _check_ranges(job)
+    _check_range_of_machines(job)
     combinations.require("plain loop", job)
     for step in (_check_local_sgd, job.paths.check, _check_links):
         step(job)
@@ -99,6 +100,19 @@ def _check_ranges(job: Any) -> None:
         fix = f"each machine runs one pipeline rank: set parallel = pipeline={job.machines}, or machines = 1"
         raise JobError(f"machines = {job.machines} with parallel = {job.parallel}", fix)
     check_nesting(job.args, "args")
+
+
+def _check_range_of_machines(job: Any) -> None:
+    what = f"machines = {job.fewest_machines}:{job.machines}"
+    if job.fewest_machines > job.machines:
+        raise JobError(what, 'give the minimum first, as in "1:4"')
+    if not job.has_elastic_machines:
+        return
+    if job.max_workers > 1:
+        raise JobError(f"{what} with workers = {job.max_workers}", "give a range only to workers, or use one worker")
+    needs_checkpoints = "the machines change through a checkpoint, so leave it out, or give one number of machines"
+    if job.on_loss in ("stop", "continue"):
+        raise JobError(f'{what} with on_failure = "{job.on_loss}"', needs_checkpoints)
 
 
 def _check_local_sgd(job: Any) -> None:

@@ -95,6 +95,8 @@ def _from_text(name: str, kind: Any, text: str) -> Any:
         if name == "save_every" and not count and text.strip().lower() != "auto":
             Seconds(text.lower())  # Raise here, so that the error names the setting.
         return int(count[1]) if count else text.strip().lower()
+    if name == "hosts":
+        return [each.strip() for each in text.split(",")] if text.strip() else []
     if name == "via":
         return short_form(text, backends.KINDS, SYNONYMS["via"])
     if name == "network":
@@ -170,10 +172,10 @@ def label(value: Policy) -> str:
     return f"{value.kind}:" + ",".join(str(item) for item, _ in shown) if shown else value.kind
 
 
-def worker_range(value: Any) -> tuple[int, int] | None:
+def count_range(name: str, value: Any) -> tuple[int, int] | None:
     """Return the minimum and maximum of "2:8", "2-8" or "2..8", or None if the value is no range."""
     if not (found := re.fullmatch(r"\s*(\d{1,18})\s*(?::|-|\.\.)\s*(\d{1,18})\s*", str(value))):
         return None
     if int(found[1]) > int(found[2]):
-        raise JobError(f"workers = {value!r}", 'give the minimum first, as in "2:8"')
+        raise JobError(f"{name} = {value!r}", 'give the minimum first, as in "2:8"')
     return int(found[1]), int(found[2])

@@ -9,7 +9,7 @@ from msgspec import field
 from paceline.errors import JobError
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 14
+PROTOCOL = 15
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 

@@ -197,6 +197,13 @@ class StateCaptured(Message, frozen=True, tag="Taken"):
     seconds: float = 0.0
 
 
+class CannotSaveAlone(Message, frozen=True, tag="CannotSaveAlone"):
+    """The leader of `machines` cannot write checkpoint `number` without the others. `reason` follows "because"."""
+
+    number: int
+    reason: str
+
+
 class CannotCheckpoint(Message, frozen=True, tag="CannotCut"):
     """The script's state cannot be saved, so a run with `save_every = "auto"` continues without checkpoints."""
 

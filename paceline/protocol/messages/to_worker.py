@@ -125,10 +125,15 @@ class EpochOver(Message, frozen=True, tag="Over"):
 
 class CheckpointDue(Message, frozen=True, tag="CutDue"):
     """Capture worker state at every batch and reply with `StateCaptured`, until `SaveCheckpoint` arrives. The run exits
-    after the `last` checkpoint, so pending local updates must be sent first. A `number` of -1 cancels the request."""
+    after the `last` checkpoint, so pending local updates must be sent first. A `number` of -1 cancels the request.
+
+    With `alone`, the worker has lost a machine, and will reach no further batch. Its leader then offers the state from
+    the start of its step, or replies with `CannotSaveAlone`.
+    """
 
     number: int = field(name="cut")
     last: bool = False
+    alone: bool = False
 
 
 class CheckpointDone(Message, frozen=True, tag="CutDone"):
