@@ -501,6 +501,17 @@ def job(base: Job | None = None, **changes: Any) -> Job:
     return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
 
 
+def for_group(base: Job, machines: int) -> Job:
+    """Return the job that so many of a range of `machines` follow. A split that the user has set needs all of them.
+
+    >>> for_group(job(machines="1:3", turns="2,1,1"), 2).chooses_split
+    True
+    """
+    if machines == base.machines:
+        return base
+    return job(base, parallel={"blocks": base.parallel.blocks, "replicate": base.parallel.replicate})
+
+
 def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     """Read a job file. A relative script path is looked up beside the file first.
 

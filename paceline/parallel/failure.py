@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from paceline.errors import PacelineError, WorkerLost
+from paceline.errors import ModelError, PacelineError, TooFewMachines, WorkerLost
 from paceline.parallel.out_of_memory import MemoryFailures
 
 
@@ -39,6 +39,14 @@ class FirstFailure:
                 self._changed.notify_all()
                 for callback in self._subscribers:
                     callback(error)
+
+    def lack_of_memory(self, error: ModelError) -> PacelineError:
+        """Return the error to raise for a model that does not fit. A run that may grow waits for a machine instead."""
+        if not self.memory.may_grow:
+            return error
+        too_few = TooFewMachines(error.what, error.fix)
+        self.report(too_few)  # The run restarts, even if the script catches the error.
+        return too_few
 
     def wait(self, timeout_s: float) -> PacelineError | None:
         """Return the error, or None if there is none after `timeout_s`."""

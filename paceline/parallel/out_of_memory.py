@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from paceline.errors import PacelineError, TrainError, WayTooLarge
+from paceline.errors import PacelineError, TooFewMachines, TrainError, WayTooLarge
 from paceline.parallel.free_memory import within_rlimits
 
 if TYPE_CHECKING:  # A server that only coordinates does not import PyTorch.
@@ -45,12 +45,14 @@ class MemoryFailures:
         has_smaller_way: Returns whether a restart would lose no more than a step, and find a way that needs less.
         detail: A likely cause, if one is known.
         has_begun_split: Whether paceline has taken over the model. Before that, the script itself fills the device.
+        may_grow: Whether the worker has fewer machines than its range allows.
     """
 
     restarts: int = 0
     has_smaller_way: Callable[[], bool] = lambda: False
     detail: str = ""
     has_begun_split: bool = False
+    may_grow: bool = False
 
     def explain(self, error: BaseException, machine: int, step: int, may_restart: bool) -> PacelineError:
         """Return the run's error for a failed allocation."""
@@ -61,7 +63,8 @@ class MemoryFailures:
         what = "; ".join(filter(None, [f"machine {machine} ran out of memory in step {step}", self.detail]))
         if may_restart and self.restarts < MAX_RESTARTS and self.has_smaller_way():
             return WayTooLarge(f"{what}, so the machines need a smaller way", FIX)
-        return TrainError(f"{what} ({cause})", FIX)
+        kind = TooFewMachines if self.may_grow else TrainError
+        return kind(f"{what} ({cause})", FIX)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -197,7 +197,7 @@ class SplitModel:
         model, mesh, parallel = self.model, self.mesh, self.mesh.parallel
         blocks = {name: block for each in find_block_lists(model, parallel.blocks) for name, block in each.items()}
         self._tensor_splits = {}
-        if parallel.tensor < mesh.size:
+        if parallel.tensor < mesh.size or isinstance(mesh, LinkMesh):
             for slot in slots:
                 slot.replace_original()
         if parallel.tensor > 1:
@@ -211,7 +211,7 @@ class SplitModel:
         self.shared: SharedModel | None = None
         self.adaptive: AdaptiveModel | None = None
         self.compression: SumCompression | None = None
-        if parallel.pipeline > 1:
+        if parallel.pipeline > 1 or isinstance(mesh, LinkMesh):
             self._share(list(blocks.values()), job)
         local_blocks = blocks
         if self.pipeline is not None:

@@ -84,6 +84,10 @@ class Announcer:
             logger.info(line)
             self._event(Way("alone"), idle=[line])
 
+    def on_only_machine(self) -> None:
+        """Tell the displays that no other machine is present."""
+        self._event(Way("alone"), text=report.choice_sentence(Way("alone"), self._mesh.machines))
+
     def on_first_result(self, profile: Profile, way: Way, observed: Sequence[StepTimes], predicted_s: float) -> None:
         """Compare the first steps of a way with their prediction, if there was one, and with one machine."""
         if not self._mesh.is_leader:

@@ -66,7 +66,9 @@ class Arrangement:
         self.on_rearranged: dict[str, Callable[[bool], object]] = {}
         self.on_adopted: Callable[[], object] = lambda: None
         ranks = tuple(range(self._mesh.size))
-        if parallel.turns:
+        if len(ranks) == 1:
+            self._start_alone()
+        elif parallel.turns:
             self.use(Way("turns", ranks, parallel.turns))
         elif parallel.shares:
             self.use(Way("divided", ranks, parallel.shares, micro_batches=parallel.micro_batches or 1))
@@ -75,17 +77,25 @@ class Arrangement:
         else:
             self._start_in_stages()
 
+    def _start_alone(self) -> None:
+        """Let the only machine that is present run the model as it is. Raises TooFewMachines if it lacks the room."""
+        try:
+            self._memory.check(self._placement, (), has_own_cuts=False)
+        except ModelError as error:
+            raise self._mesh.first_failure.lack_of_memory(error) from None
+        self.use_among_members(Way("alone"), has_shrunk=False)
+
     def _start_in_stages(self) -> None:
         """Drop the weights that a machine lacks the room for. Raises ModelError if no placement fits."""
         placement = self._placement
         memory = self._memory
         try:
             assign_by_memory(placement, memory)
-        except ModelError:  # A machine may be too small for any stage.
+        except ModelError as error:  # A machine may be too small for any stage.
             roomiest = memory.limits.index(max(memory.limits))
             holder = next((rank for rank in (0, roomiest) if memory.fits_whole(MARGINS[-1], [rank])), None)
             if holder is None:
-                raise
+                raise self._mesh.first_failure.lack_of_memory(error) from None
             placement.assign((), (holder,))
         placement.release_foreign_parameters(self._mesh.rank)
         count = MICRO_BATCHES_PER_RANK * self._mesh.size if placement.cuts else 1

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from paceline.costs.units import Seconds
-from paceline.errors import ModelError
+from paceline.errors import ModelError, PacelineError
 from paceline.parallel.automatic import memory_limits, prediction, real_steps, step_watch, whole_step
 from paceline.parallel.automatic.announcer import Announcer
 from paceline.parallel.automatic.arrangement import Arrangement
@@ -253,7 +253,7 @@ class Chooser:
             cause = self._cause
             self._cause = ""
             if not self._switch(self._first_ranking, work, caller, began_s, cause, is_needed=True):
-                raise memory_limits.memory_error(self._profile, self._mesh.machines)
+                raise self._lack_of_memory(self._profile)
         elif (review := self._review) is not None:
             known = {"obstacles": self._profile.obstacles, "division": self._profile.division}
             self._review = None
@@ -392,9 +392,12 @@ class Chooser:
     def _take_first(self, found: Prediction | None, began_s: float) -> None:
         assert self._profile is not None
         if found is None:
-            raise memory_limits.memory_error(self._profile, self._mesh.machines)
+            raise self._lack_of_memory(self._profile)
         self._balancing_step = self._steps + 1
         self._adopt(found, began_s)
+
+    def _lack_of_memory(self, profile: Profile) -> PacelineError:
+        return self._mesh.first_failure.lack_of_memory(memory_limits.memory_error(profile, self._mesh.machines))
 
     def _improve(self, review: _Review, work: Workload, caller: object, began_s: float) -> None:
         """Leave the current way if another is clearly faster."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+import msgspec
+
 from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.joined_status import joined_status
@@ -91,7 +93,9 @@ def _lead(group: MachineGroup, invited: str, job: jobs.Job, is_writer: bool) -> 
     slot = acquire_slot(invited, 0 if is_writer else -1, tunnel, leads_machines=True)
     assert slot.link is not None
     with slot.released_on_error(), holding_slot(slot.link, m.Heartbeat(), job.lease_s / 4):
-        return slot._replace(spec=share_spec(group, slot.spec, slot.spec.token, None))
+        own_job = jobs.for_group(slot.spec.to_job(), group.mesh.size)
+        spec = msgspec.structs.replace(slot.spec, job=jobs.to_table(own_job))
+        return slot._replace(spec=share_spec(group, spec, spec.token, None))
 
 
 def _follow(group: MachineGroup, token: bytes) -> Slot:

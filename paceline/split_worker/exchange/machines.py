@@ -33,7 +33,7 @@ class MachinesExchange(Exchange):
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
         self.spec, self.steps = whole.spec, [0] * len(whole.spec.optimizers)
         self._client, self._meter, self._shards = client, meter, whole.shards
-        self._files = StageFiles(job, client, whole, commands)
+        self.files = StageFiles(job, client, whole, commands)
         self._step_all = commands.register_one_way("step", whole.shards.step)
         every_updates, _, is_replicated = job.saves
         self._reports = StepReports(client.protocol, client.is_tunnelled, 1 if is_replicated else every_updates)
@@ -61,7 +61,7 @@ class MachinesExchange(Exchange):
     ) -> JoinResult:
         self._register = m.Register(self.spec, data, host=transport.host(), reports_steps=True)
         if self._saved is not None:
-            self._files.restore(self._saved)
+            self.files.restore(self._saved)
         result = self._client.retry(self._enter)
         self._has_joined = True
         return result
@@ -70,7 +70,7 @@ class MachinesExchange(Exchange):
         return self._enter() if self._has_joined else None
 
     def _enter(self) -> JoinResult:
-        self._client.send(self._files.archive.with_digests(self._register))
+        self._client.send(self.files.archive.with_digests(self._register))
         release: m.Release = self._client.wait_for(m.Release, others=True)
         self._reports.on_release(release)
         return JoinResult.from_message(release)
@@ -91,15 +91,15 @@ class MachinesExchange(Exchange):
 
     def save_stages(self, number: int) -> m.CheckpointSaved:
         self._reports.has_captured = True
-        return self._files.save(number)
+        return self.files.save(number)
 
     def snapshot(self) -> tuple[ModelWriter, float]:
-        return self._files.snapshot(), 0.0
+        return self.files.snapshot(), 0.0
 
     def resume_from(self, model: Sequence[Path]) -> None:
-        self._saved = self._files.open(model)
+        self._saved = self.files.open(model)
 
     def finish_replay(self) -> None:
         if self._saved is not None:
-            self._files.restore(self._saved)
+            self.files.restore(self._saved)
             self._saved = None

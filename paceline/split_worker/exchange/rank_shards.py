@@ -168,6 +168,13 @@ class RankShards:
                 stamps.append((local.data_ptr(), local._version, whole._version, alias.values._version, alias.writes))
         return stamps
 
+    def write_stamps(self) -> list[dirty_tracking.WriteStamp]:
+        """Return values that change whenever a parameter is written to, also through a NumPy view."""
+        for alias in self._aliases:
+            if alias.exposed_hash is not None:
+                alias.check_exposed()
+        return self._read_stamps(range(len(self.parameters)))
+
     def mark_written(self, indices: Sequence[int]) -> None:
         """Record that paceline has changed these parameters. Autograd must notice that, but it is not an edit."""
         torch.autograd.graph.increment_version([self.split.shards[index].parameter for index in indices])

@@ -28,6 +28,10 @@ class SoloState:
         """By open optimizer, what tells whether the script has changed its state."""
         mesh.meetings.handlers[READ] = self._on_read
 
+    @property
+    def is_open(self) -> bool:
+        return bool(self._marks)
+
     def open(self, optimizer_index: int) -> None:
         if optimizer_index in self._marks:
             return

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import threading
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import torch
+from torch import Tensor
 
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.atomic_files import ARCHIVE
@@ -15,9 +18,12 @@ from paceline.errors import SaveError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.common.checkpoint_restore import shaped_state
 from paceline.job import Job
+from paceline.model import dirty_tracking
+from paceline.model.dirty_tracking import WriteStamp
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.model.serialization.optimizer_state import State
 from paceline.model.spec import FROZEN
+from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.automatic.ways import Way
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.messages import LinkChannel
@@ -26,6 +32,14 @@ from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split_worker.exchange import checkpoints
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.whole_model import WholeModel
+
+
+@dataclass(frozen=True)
+class ModelMark:
+    """The model at one moment: the write counters of its parameters, and copies of its buffers."""
+
+    stamps: list[WriteStamp]
+    buffers: dict[str, Tensor]
 
 
 class StageFiles(checkpoints.ShardedFiles):
@@ -41,6 +55,8 @@ class StageFiles(checkpoints.ShardedFiles):
         self._resumed: checkpoint_folder.Checkpoint | None = None
         """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None
+        self._writing = threading.Lock()
+        self._has_saved_alone = False
         self._save_all = commands.register("save stages", self._on_save)
         self._open_all = commands.register("open stages", self._on_open)
         self._load_all = commands.register("load stages", self._on_load)
@@ -75,15 +91,57 @@ class StageFiles(checkpoints.ShardedFiles):
         assert self._own_files is not None
         checkpoints.restore_snapshots(self._whole, self._own_files)
 
+    # The leader, without the others -----------------------------------------------------------------------------------
+
+    def obstacle_to_saving_alone(self) -> str:
+        """Return why the leader could not write a checkpoint by itself, or "". Every machine gets the same answer."""
+        if not self._placement.sharers:
+            return "each machine holds only a part of the model"
+        if not dirty_tracking.is_access_reported:
+            return "patch_torch = false hides writes to the weights"
+        return ""
+
+    def mark(self) -> ModelMark:
+        """Copy the buffers, because forward passes change them, and note the parameters' write counters."""
+        whole = self._whole
+        buffers = {each.name: whole.shard(each.name).value.detach().clone() for each in whole.spec.buffers}
+        return ModelMark(whole.shards.write_stamps(), buffers)
+
+    def is_unchanged(self, mark: ModelMark) -> bool:
+        """Return whether no parameter has been written to or moved since `mark`."""
+        return self._whole.shards.write_stamps() == mark.stamps
+
+    def save_alone(self, number: int, mark: ModelMark) -> m.CheckpointFile:
+        """Write the whole model as of `mark` into one stage file. Any thread may call this. Raises SaveError.
+
+        The script's thread may still be running, so the file only counts if `is_unchanged` holds afterwards.
+        """
+        whole = self._whole
+        values = {each.name: whole.shard(each.name).value for each in whole.spec.tensors} | mark.buffers
+        for name, digest in self._client.folder.archived.items():
+            if name in values and digest_of(values[name]) == digest:
+                del values[name]
+        with self._writing:
+            self._has_saved_alone = True
+            return self._write(number, ModelWriter(whole.spec, is_lazy=True), values)
+
     # All ranks --------------------------------------------------------------------------------------------------------
 
     def _on_save(self, number: int, archived: Collection[str]) -> m.CheckpointFile:
         """Write at once, because a copy for a background thread would double the stage's memory."""
-        whole, file = self._whole, stage_file(self._mesh.machines[self._mesh.rank])
+        whole = self._whole
         shards = [whole.shard(name) for name in whole.specs.keys() - set(archived)]
         way = "" if self._adaptive is None else self._adaptive.arrangement.stored_way
         writer = ModelWriter(whole.spec, self._placement.cuts, way, is_lazy=True)
         values = {shard.name: shard.value for shard in shards if shard.is_primary}
+        with self._writing:
+            if self._has_saved_alone:  # That file has the same name, and must stay.
+                raise SaveError("a machine was lost")
+            return self._write(number, writer, values)
+
+    def _write(self, number: int, writer: ModelWriter, values: Mapping[str, Tensor]) -> m.CheckpointFile:
+        whole = self._whole
+        file = stage_file(self._mesh.machines[self._mesh.rank])
         checkpoints.add_tensors(writer, whole.spec, values, whole.shards.state)
         if self._mesh.is_leader:
             checkpoints.add_snapshots(writer, whole)

@@ -39,6 +39,7 @@ from paceline.split_worker.exchange.optimizer_placement import local_optimizers,
 from paceline.split_worker.exchange.rank_shards import RankShards
 from paceline.split_worker.exchange.sharded import SingleWorkerOperations
 from paceline.split_worker.exchange.solo_state import SoloState
+from paceline.split_worker.exchange.stage_files import StageFiles
 from paceline.split_worker.exchange.state_view import StateView
 from paceline.split_worker.exchange.weights_file import WeightsFile
 from paceline.split_worker.exchange.whole_model import WholeModel
@@ -70,6 +71,8 @@ class SplitExchange(Exchange):
         self._is_leader = commands.mesh.is_leader
         self.inspections: Sequence[Inspection] = ()
         """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
+        self.on_state_access: Callable[[], None] = lambda: None
+        """Is called before the script can change an optimizer's state outside a step."""
         self._leader_copy: LeaderCopy | None = None
         self._solo_state: SoloState | None = None
         self._own_state: dict[str, Any] = {}
@@ -327,6 +330,7 @@ class SplitExchange(Exchange):
         return int(self._read_status()[0])
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        self.on_state_access()
         custom = self._shards.custom.get(optimizer_index)
         is_open = optimizer_index in self._view.open_optimizers if custom is None else custom.is_open
         if not is_open:
@@ -368,6 +372,7 @@ class SplitExchange(Exchange):
                 each.close_state()
 
     def switching_mode(self, optimizer_index: int, call: str) -> contextlib.AbstractContextManager[object]:
+        self.on_state_access()
         if (custom := self._shards.custom.get(optimizer_index)) is None:
             return super().switching_mode(optimizer_index, call)
         self._close_solo_state()
@@ -417,6 +422,18 @@ class SplitExchange(Exchange):
         if not self._job.backend.saves_stages:
             return None
         return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved | None)
+
+    @property
+    def stage_files(self) -> StageFiles | None:
+        """The checkpoints of the model, if the machines step it themselves and save it in stages."""
+        return self._inner.files if isinstance(self._inner, MachinesExchange) else None
+
+    @property
+    def is_state_open(self) -> bool:
+        """Whether the script has the optimizer's state, and may have made edits that the next step takes over."""
+        is_solo_open = self._solo_state is not None and self._solo_state.is_open
+        is_custom_open = any(each.is_open for each in self._shards.custom.values())
+        return bool(self._view.open_optimizers) or is_solo_open or is_custom_open
 
     def stateful(self) -> dict[str, Any]:
         return {name: self._led_state(name) for name in self._read_status()[2]} | self._own_state

@@ -29,6 +29,7 @@ class SplitClient(Client):
         self.commands = Commands(mesh)
         self.on_rejoined: Callable[[], None] = lambda: None
         """Called on a follower when the leader has rejoined the run."""
+        self.before_send: Callable[[m.Message], None] = lambda _: None
         self._must_rejoin = self._is_interrupted = False
         self.interrupts.only_at_safe_points, self.interrupts.is_follower = True, not mesh.is_leader
         self.commands.share("connection", self._publish, self._adopt)
@@ -46,6 +47,7 @@ class SplitClient(Client):
 
     def send(self, message: m.Message) -> None:
         self.protocol.has_asked_to_stop |= isinstance(message, m.Stop)
+        self.before_send(message)
         super().send(message)
 
     def return_batches(self, grants: tuple[int, ...]) -> None:

@@ -127,6 +127,8 @@ class SplitPreparation(Preparation):
             adaptive.chooser.announcer.on_event = functools.partial(
                 context.log.write, "arrangement", is_joined=job.is_open
             )
+            if self._mesh.size == 1:
+                adaptive.chooser.announcer.on_only_machine()
         if job.command and job.is_pooled and self._mesh.is_leader and split.shared is not None:
             fits_whole = split.memory is not None and split.memory.fits_whole()
             on_event = functools.partial(context.log.write, "repeated_work")

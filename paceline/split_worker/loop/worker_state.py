@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -11,12 +13,17 @@ from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import RunFolder
+from paceline.exchange.interfaces import Exchange
+from paceline.job import Job
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import from_bytes
+from paceline.protocol import messages as m
+from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
+from paceline.split_worker.loop.step_start import StepStarts
 from paceline.train.resume import rank_states
-from paceline.train.resume.worker_state import WorkerState
+from paceline.train.resume.worker_state import ERROR_FEEDBACK, Stateful, WorkerState, keep_nothing
 
 
 class SplitWorkerState(WorkerState):
@@ -40,6 +47,24 @@ class SplitWorkerState(WorkerState):
         )
         super().__init__(rank, client, log, folder, saves, checkpoint)
         client.commands.share("checkpoint", lambda: self._set_due(self._due is not None), self._set_due)
+        self._step_starts: StepStarts | None = None
+        """Only a range of `machines` has them."""
+        self._split_client = client
+
+    def attach(
+        self,
+        exchange: Exchange,
+        model: torch.nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
+        loader: Any,
+        steps: Stateful,
+        job: Job,
+    ) -> None:
+        super().attach(exchange, model, optimizers, loader, steps, job)
+        if job.has_elastic_machines:
+            assert isinstance(exchange, SplitExchange)
+            self._step_starts = self._step_starts or StepStarts(self._split_client, self._offer_step_start)
+            self._step_starts.attach(exchange)
 
     def _set_due(self, is_due: bool) -> bool:
         self._may_be_due = is_due
@@ -59,6 +84,29 @@ class SplitWorkerState(WorkerState):
 
     def submit(self, state: EncodedState) -> None:
         self._lead(lambda: WorkerState.submit(self, state), None, "a checkpoint")
+
+    def copy_step_start(self, position: Callable[[], Any]) -> Callable[[], None]:
+        step_starts = self._step_starts
+        if step_starts is None or self._mesh.size == 1 or self.is_replaying or self.refusal:
+            return keep_nothing
+        start = step_starts.copy(lambda: self._own_state_dict(position()))
+        return keep_nothing if start is None else functools.partial(step_starts.keep, start)
+
+    def _own_state_dict(self, position: Any) -> dict[str, Any]:
+        """Return this rank's state. It leaves out the error feedback, which is as large as the gradients."""
+        state = super()._state_dict(position)
+        for name in ERROR_FEEDBACK:
+            state["parts"].pop(name, None)
+        return state
+
+    def _on_due(self, server: int, message: m.CheckpointDue, payload: memoryview) -> None:
+        super()._on_due(server, message, payload)
+        if message.alone and self._step_starts is not None:
+            self._capture_began_s = time.monotonic()
+            self._step_starts.save_alone(message.number)
+
+    def _offer_step_start(self, state: EncodedState, stages: m.CheckpointSaved) -> None:
+        self._offer(self._capture(state, stages), 0.0)
 
     def _state_dict(self, position: Any) -> dict[str, Any]:
         """Add the followers' states to the leader's."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import logging
 import os
@@ -15,6 +16,7 @@ from collections.abc import Callable
 import msgspec
 import torch
 
+from paceline import job as jobs
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
 from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, TimedOut, by_name
@@ -133,7 +135,10 @@ class MachineGroup(GroupLifetime):
                 what = f"the {self._job.machines} machines did not all start within {timeout_s:g} s"
                 raise TimedOut(what, "check their output, or raise start_s")
         device = select_device(roster.local_rank)
-        self.mesh = LinkMesh(self._job.parallel, roster.rank, self.links, device, self.failure)
+        size = len(roster.hosts)
+        self.failure.memory.may_grow = size < self._job.machines
+        parallel = dataclasses.replace(jobs.for_group(self._job, size).parallel, pipeline=size)
+        self.mesh = LinkMesh(parallel, roster.rank, self.links, device, self.failure)
         self.mesh.on_leaving = self._on_leaving
         self.mesh.meetings.on_dismissed = self._on_dismissed
         self.mesh.meetings.absent_s = self.links.paused_s

@@ -24,7 +24,7 @@ from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry
 from paceline.train.data.script_collectives import Filler, ScriptCollectives
 from paceline.train.resume import script_loops
 from paceline.train.resume.peeks import Peeks
-from paceline.train.resume.worker_state import WorkerState
+from paceline.train.resume.worker_state import WorkerState, keep_nothing
 from paceline.train.scheduler_pace import pace
 
 MAX_PEEKS = 10
@@ -325,12 +325,14 @@ class EpochIterator:
         worker_state = self._state
         worker_state.flush_if_final()
         state = None
+        keep_step_start: Callable[[], None] = keep_nothing
         # An unfinished step is repeated after a resume or a failure, so the state must not have counted its batches.
         if self._in_flight.is_between_steps:
             if self._reported != (self.epoch, self._in_flight.steps) and worker_state.needs_step_report():
                 self._report(self.epoch, self._read)
-            if self._carried_at != self._in_flight.steps and worker_state.is_due:
-                state = worker_state.snapshot(self._position(ahead))
+            if self._carried_at != self._in_flight.steps:
+                keep_step_start = worker_state.copy_step_start(lambda: self._position(ahead))
+                state = worker_state.snapshot(self._position(ahead)) if worker_state.is_due else None
         if self._reads_ahead:
             self._lookahead_rng = worker_state.rng_states()
         with self._meter.loading():
@@ -338,7 +340,10 @@ class EpochIterator:
             if batch is NOTHING:
                 batch = self._collectives.draw_filler(self.source, self._read + (ahead is not None)) or NOTHING
         self._meter.dispatch_s = self.source.dispatch_s
-        if state is not None and batch is not NOTHING:
+        if batch is NOTHING:
+            return batch
+        keep_step_start()
+        if state is not None:
             worker_state.submit(state)
         return batch
 

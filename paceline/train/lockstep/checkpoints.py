@@ -6,8 +6,9 @@ As in a plain loop, both happen while the library waits for a batch, so its sche
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from paceline.errors import DataError, JobError, SaveError, ScriptError
@@ -19,7 +20,7 @@ from paceline.train.lockstep.training_loader import ShardedLoader
 from paceline.train.resume import script_loops
 from paceline.train.resume.epoch_history import MAX_EPOCHS, EpochHistory, Record
 from paceline.train.resume.step_loops import NO_LOADER
-from paceline.train.resume.worker_state import Stateful
+from paceline.train.resume.worker_state import Stateful, keep_nothing
 
 VOTE_S = 5.0
 """During local steps, the workers ask each other about this often whether a checkpoint is due."""
@@ -160,15 +161,20 @@ class LoopCheckpoints:
             self._restore(loader, saved)
         self._next_vote = 0
         while True:
-            is_due = len(loader.pending) == ahead and self._is_due()
-            state = self._snapshot(loader, position) if is_due else None
+            is_first_batch = len(loader.pending) == ahead
+            keep_step_start: Callable[[], None] = keep_nothing
+            if is_first_batch and self._keeps_step_starts():
+                keep_step_start = self._state.copy_step_start(functools.partial(self._position, loader, position))
+            is_due = is_first_batch and self._is_due()
+            state = self._state.snapshot(self._position(loader, position)) if is_due else None
             if not self._is_checked and self._lockstep.steps:
                 self._is_checked = True
-                self._snapshot(loader, position)  # raises now if a later checkpoint would fail
+                self._state.snapshot(self._position(loader, position))  # raises now if a later checkpoint would fail
             position |= {"last": rng_state.states(), "drawn": position["drawn"] + 1}
             if (batch := next(batches, NOTHING)) is NOTHING:
                 self._record_scores(self._history.ends, position["epoch"])
                 return
+            keep_step_start()
             if state is not None:
                 self._state.submit(state)
             self._count_postponed(is_due)
@@ -177,6 +183,10 @@ class LoopCheckpoints:
                 self._state.variables.warn_reset_counters(saved["drawn"])
 
     # Saving -----------------------------------------------------------------------------------------------------------
+
+    def _keeps_step_starts(self) -> bool:
+        lockstep = self._lockstep
+        return lockstep.worker.job.has_elastic_machines and lockstep.is_prepared and lockstep.is_between_steps
 
     def _is_due(self) -> bool:
         lockstep = self._lockstep
@@ -203,7 +213,7 @@ class LoopCheckpoints:
         if self._postponed == MAX_POSTPONED:
             notice(POSTPONED)
 
-    def _snapshot(self, loader: ShardedLoader, position: dict[str, Any]) -> Any:
+    def _position(self, loader: ShardedLoader, position: dict[str, Any]) -> dict[str, Any]:
         library = position | {
             "rank": self._lockstep.rank,
             "world": self._lockstep.world,
@@ -220,7 +230,7 @@ class LoopCheckpoints:
             "state": self._library.state_dict(),
         }
         loop = self._loops.position() | {"epoch": position["epoch"], "library": library}
-        return self._state.snapshot(NO_LOADER | loop)
+        return NO_LOADER | loop
 
     # Restoring --------------------------------------------------------------------------------------------------------
 

@@ -68,6 +68,10 @@ def _load_all(components: dict[str, Stateful], saved: dict[str, Any]) -> None:
             thing.load_state_dict(saved[name])
 
 
+def keep_nothing() -> None:
+    """The result of `copy_step_start` if there is no copy."""
+
+
 class RngState:
     """The random states of this process."""
 
@@ -214,7 +218,9 @@ class WorkerState:
 
     @property
     def _due(self) -> m.CheckpointDue | None:
-        return self._captures.due
+        """The checkpoint that the loop must capture. One that the leader saves alone needs no further batch."""
+        due = self._captures.due
+        return None if due is None or due.alone else due
 
     @property
     def is_due(self) -> bool:
@@ -382,6 +388,14 @@ class WorkerState:
             for schedule in object_registry.schedulers(optimizer):
                 schedule.optimizer._opt_called = True
 
+    def copy_step_start(self, position: Callable[[], Any]) -> Callable[[], None]:
+        """Copy the state before a step's first batch, if a checkpoint may need it when a machine is lost in that step.
+
+        Returns:
+            A function to call if the loader then yields a batch. Otherwise the copy is dropped, as a snapshot is.
+        """
+        return keep_nothing
+
     def check_serializable(self) -> None:
         """Raise SaveError now if a later checkpoint would fail."""
         if self._saves:
@@ -393,11 +407,15 @@ class WorkerState:
             return
         stages = self._exchange.save_stages(due.number)
         model, edits = self._client.retry(self._exchange.snapshot) if stages is None else (None, 0.0)
-        files: dict[str, checkpoint_folder.Writer] = {checkpoint_folder.worker_state_file(self._rank): state}
+        capture = self._capture(state, stages or m.CheckpointSaved(due.number))
         if model is not None:
-            files[f"replica-{self._rank}.safetensors"] = model
-        self._log.write("cut", cut=due.number)
-        self._client.call(self._offer, Capture(files, stages or m.CheckpointSaved(due.number)), edits)
+            capture.files[f"replica-{self._rank}.safetensors"] = model
+        self._client.call(self._offer, capture, edits)
+
+    def _capture(self, state: EncodedState, stages: m.CheckpointSaved) -> Capture:
+        """Return this worker's share of a checkpoint, and mark its place in the log."""
+        self._log.write("cut", cut=stages.number)
+        return Capture({checkpoint_folder.worker_state_file(self._rank): state}, stages)
 
     # Restoring --------------------------------------------------------------------------------------------------------
 
