@@ -102,6 +102,10 @@ class ServerLost(PacelineError):
     exit_code = 4
 
 
+class MachinesChanged(ServerLost):
+    """A range of `machines` has lost a machine or takes one in. The run restarts, which does not count as a failure."""
+
+
 class TimedOut(PacelineError):
     """A wait exceeded its time limit."""
 

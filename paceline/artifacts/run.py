@@ -154,7 +154,8 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
     The machines that join a served run may bring parts of that checkpoint on their own disks.
     """
     to_utf8(to_table(job))
-    checkpoint = checkpoint_folder.resumable(folder, job.machines if is_served and job.backend.saves_stages else 0)
+    machines = job.machines if is_served and job.backend.saves_stages else 0
+    checkpoint = checkpoint_folder.resumable(folder, machines, job.has_elastic_machines)
     checkpoint.manifest.check_resumable()
     before = Run(folder).job
     if checkpoint.manifest.plan is not None and not job.autotune:

@@ -9,24 +9,28 @@ import pytest
 from paceline import job as jobs
 from paceline.comm import transport
 from paceline.protocol import messages as m
+from paceline.protocol.actions import EndRun
+from paceline.protocol.coordinator.coordinator import Coordinator
+from paceline.protocol.membership.admission import Admission
+from paceline.protocol.membership.log_locations import LogLocations
+from paceline.runtime.server.coordinator_driver import run_state
 from paceline.runtime.server.machine_hub import MachineHub
 
 
 class Served:
     """A hub whose two machines train. It records how it ends the run, and the tunnels that it opens."""
 
-    def __init__(self, loop, ranks):
+    def __init__(self, folder, loop, ranks):
         self.endings, self.tunnels = [], []
-        self.run = Mock(has_ended=False, is_gathering=True, preempted_machine="", abort=self._abort)
-        job, copies = jobs.job(machines=2, workers=1, save_every=1, on_failure="restart"), Mock(order=lambda _: [0, 1])
-        self.hub = MachineHub(job, loop, Mock(), self.run, copies, self.tunnels.append, Mock(), 0)
+        job = jobs.job(machines=2, workers=1, save_every=1, on_failure="restart")
+        self.run = run_state(job, LogLocations(), Admission(0, 1, math.inf), None)
+        driver = Mock(coordinator=Coordinator(self.run), execute=self._execute)
+        self.hub = MachineHub(job, folder, loop, Mock(), driver, self.tunnels.append, Mock())
         self.links = [self.join(name, rank) for name, rank in zip("ab", ranks, strict=True)]
-        self.run.is_gathering = False
+        self.run.phase = "running"
 
-    def _abort(self, error, what, fix):
-        if not self.run.has_ended:
-            self.run.has_ended = True
-            self.endings.append((error, what))
+    def _execute(self, actions):
+        self.endings += [(each.error, each.what) for each in actions if isinstance(each, EndRun)]
 
     def join(self, name, rank=-1):
         self.hub.receive(link := Mock(), m.MachineHello(name, "far", "", (), "", rank, 0.0), memoryview(b""))
@@ -38,9 +42,9 @@ class Served:
 
 
 @pytest.fixture
-def served(request):
+def served(request, tmp_path):
     loop = transport.EventLoop()
-    yield (served := Served(loop, getattr(request, "param", (-1, -1))))
+    yield (served := Served(tmp_path, loop, getattr(request, "param", (-1, -1))))
     for tunnel in served.tunnels:
         tunnel.close()
     loop.stop()
@@ -57,7 +61,7 @@ EVENTS = {
 
 @pytest.mark.parametrize("order", list(itertools.permutations(EVENTS)), ids="-".join)
 def test_sigterm_on_a_machine_restarts_the_run_before_another_worker_forms(served, order):
-    served.run.preempted_machine = "machine 1"
+    served.run.sigterm_on[0] = "machine 1"
     for event in order:
         EVENTS[event](served)
     assert served.endings == [("ServerLost", "machine 1 left after SIGTERM or SIGHUP")]
@@ -78,7 +82,6 @@ def test_the_tunnel_outlasts_a_dropped_link_but_not_its_leader(served):
 @pytest.mark.parametrize("served", [(0, 1)], indirect=True)
 def test_a_launched_machine_pauses_the_run_if_it_hangs_but_not_if_it_dies(served):
     served.links[0].last_received, served.links[1].last_received = math.inf, -math.inf
-    served.hub._ticked_s = math.inf
     served.hub._tick()
     served.hub.on_closed(served.links[1])
     assert served.hub.status().state == "paused"

@@ -201,6 +201,19 @@ def set_aside(run: Path, number: int) -> None:
     shutil.move(folder_of(run, number), tempfile.mkdtemp(prefix="resume-", dir=run / DAMAGED))
 
 
+def bring_back(run: Path, number: int) -> None:
+    """Undo the latest `set_aside` of a pending checkpoint, unless the run has one with that or a later number."""
+    if any(_manifest_path(folder_of(run, each)).exists() for each in _numbers(run) if each >= number):
+        return
+    with contextlib.suppress(OSError):  # It then stays where it is.
+        if found := [path.parent for path in (run / DAMAGED).glob(f"resume-*/{number}/{PENDING}")]:
+            latest = max(found, key=lambda folder: folder.parent.stat().st_mtime_ns)
+            remove(run, number)
+            shutil.move(latest, folder_of(run, number))
+            latest.parent.rmdir()
+            (run / DAMAGED).rmdir()
+
+
 def remove(run: Path, number: int) -> None:
     """Remove the manifest first, so that a partly removed checkpoint is never used."""
     with contextlib.suppress(OSError):
@@ -288,10 +301,14 @@ def check_run_folder(run: Path) -> None:
         raise JobError(f"resume = {str(run)!r}", "give a run's folder, runs/NAME")
 
 
-def resumable(run: Path, machines: int = 0) -> Checkpoint:
-    """Return the checkpoint to resume from. It may be pending if its `machines` join. Raises JobError."""
+def resumable(run: Path, machines: int = 0, is_range: bool = False) -> Checkpoint:
+    """Return the checkpoint to resume from. Raises JobError.
+
+    It may be pending if its `machines` join. If they are the maximum of a range, fewer may have saved it.
+    """
     check_run_folder(run)
-    if (unfinished := pending(run)) and len(unfinished[0].stages) == machines:
+    counts = range(1 if is_range else machines, machines + 1)
+    if (unfinished := pending(run)) and len(unfinished[0].stages) in counts:
         return unfinished[0]
     if (checkpoint := newest(run)) is None:
         what = f"{run} has no complete checkpoint to resume from"

@@ -117,6 +117,7 @@ class Job(_Tagged):
     codec: str = "none"
     autotune: bool = False
     machines: int = 1
+    fewest_machines: int = 0
     ddp: bool = False
     workers: int = 0
     lease_s: float | None = 0.0  # JSON stores infinity as None.

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
+
+import msgspec
 
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import last, replay
-from paceline.errors import WayTooLarge
+from paceline.atomic_files import atomic_write
+from paceline.errors import SaveError, WayTooLarge
+from paceline.protocol.membership.elastic import Handover
+
+HANDOVER = "machines.json"
+"""Exists while a launcher runs a range of `machines`. A restart rolls server 0's log back, so that cannot hold it."""
 
 
 def memory_restarts(folder: Path) -> int:
@@ -15,3 +23,22 @@ def memory_restarts(folder: Path) -> int:
     return sum(
         each.type == WayTooLarge.__name__ for each in replay(path, ev.Again) if not earlier or each.t > earlier.t
     )
+
+
+def read_handover(folder: Path) -> Handover:
+    """Return what the previous server 0 has left about the machines. It is empty at a launcher's first start."""
+    try:
+        return msgspec.json.decode((folder / HANDOVER).read_bytes(), type=Handover)
+    except (OSError, msgspec.DecodeError):
+        return Handover()
+
+
+def write_handover(folder: Path, handover: Handover) -> None:
+    """Store a handover if the disk allows. Without it, a restart only waits for the wrong machines."""
+    with contextlib.suppress(OSError, SaveError), atomic_write(folder / HANDOVER, False) as temporary:
+        temporary.write_bytes(msgspec.json.encode(handover))
+
+
+def forget_handover(folder: Path) -> None:
+    with contextlib.suppress(OSError):
+        (folder / HANDOVER).unlink()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Iterable
+from pathlib import Path
 
 from msgspec import Struct
 
 from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events.reader import CHUNK_BYTES, LogFollower
 
 WINDOW_S = 600.0
 """The speed is a mean over this time, so that it includes evaluations and checkpoints."""
@@ -106,6 +109,16 @@ def estimate_run(training: Iterable[LoopClock], others: Iterable[LoopClock] = ()
     times_s = [each.seconds_left for each in found if timed and each.seconds_left is not None]
     found[0].seconds_left = max(times_s[:1] if is_foremost or not newest.total else times_s, default=None)
     return found[0]
+
+
+def seconds_left_in(log: Path) -> float | None:
+    """Return the run's remaining time by the latest events of a worker's log, or None if they do not tell."""
+    clock = LoopClock()
+    with contextlib.suppress(OSError):
+        for event in LogFollower(log, max(0, log.stat().st_size - CHUNK_BYTES)).events() or ():
+            clock.add(event)
+    found = clock.estimate()
+    return found.seconds_left if found is not None and found.scope == "run" else None
 
 
 def _loop(position: ev.Position) -> tuple[str, int]:

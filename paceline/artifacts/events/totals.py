@@ -19,6 +19,15 @@ def per_second(examples: float, seconds: float) -> float:
     return examples / seconds if seconds > 0 else 0.0
 
 
+def describe_machines(most: int, fewest: int) -> str:
+    """Return a job's number or range of machines.
+
+    >>> describe_machines(2, 0), describe_machines(4, 1)
+    ('2 machines', '1 to 4 machines')
+    """
+    return f"{fewest} to {most} machines" if 0 < fewest < most else f"{most} machines"
+
+
 def is_pooled_run(machines: int, workers: int) -> bool:
     """Return whether several machines form the only worker. `workers` counts those that have an event log."""
     return machines > 1 and workers <= 1

@@ -103,6 +103,8 @@ class Summary(Struct):
     """Like `examples`, in the unit that batches were weighted by, such as tokens. Older runs have None."""
     weight_per_s: float | None = None
     machines: int = 1
+    fewest_machines: int = 0
+    """The minimum, if `machines` is the maximum of a range."""
     machine_bytes: int = 0
     """The bytes that the machines have sent to each other."""
     has_ended_early: bool = False
@@ -142,6 +144,7 @@ def summarise(folder: Path) -> Summary:
         missing_data=sorted(totals.missing_data),
         has_local_steps=str((totals.plan or totals.job).every) != "1" or bool(totals.plan and totals.plan.stays_local),
         machines=totals.job.machines,
+        fewest_machines=totals.job.fewest_machines,
         machine_bytes=totals.machine_bytes,
         has_ended_early=has_ended_early(Path(folder)),
         stolen=end.stolen,

@@ -12,7 +12,7 @@ from rich.text import Text
 
 from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, describe_steal
 from paceline.artifacts.events.event_types import ACTIVITIES
-from paceline.artifacts.events.totals import is_pooled_run
+from paceline.artifacts.events.totals import describe_machines, is_pooled_run
 from paceline.artifacts.report.pipeline_timeline import Timeline, most_idle
 from paceline.artifacts.report.prediction_error import Calibration
 from paceline.artifacts.report.summary import Summary
@@ -176,7 +176,7 @@ def show(summary: Summary, console: Console) -> None:
     epochs = sum(1 for epoch in summary.epochs if epoch.examples)
     whole = sum(1 for epoch in summary.epochs if epoch.used == epoch.examples > 0)
     used = f"; complete epochs: {whole} of {epochs}" if epochs and not summary.has_ended_early else ""
-    method = f"{summary.machines} machines" if is_pooled else summary.policy
+    method = describe_machines(summary.machines, summary.fewest_machines) if is_pooled else summary.policy
     unused = f"; discarded gradients: {discarded or 'none'}" if discarded or not is_pooled else ""
     totals = (
         f"{method}: {summary.updates} updates, {number(summary.examples)} examples in "

@@ -13,7 +13,7 @@ from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.logged_status import RELEVANT, logged_status
 from paceline.artifacts.events.reader import numbered
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
-from paceline.artifacts.events.totals import DEPARTED, Throughput, is_pooled_run
+from paceline.artifacts.events.totals import DEPARTED, Throughput, describe_machines, is_pooled_run
 from paceline.artifacts.report.machines import choice_lines
 from paceline.artifacts.watch import machines, metrics
 from paceline.artifacts.watch.curves import Axes, averaged, slopes
@@ -130,7 +130,7 @@ def _settings(job: ev.Job, workers: Mapping[int, SampledLog]) -> str:
     text = f"{policy} via {job.via}, {len(workers)} worker{'s' * (len(workers) != 1)}"
     ways = dict.fromkeys(chosen.way for log in workers.values() if (chosen := log.current(ev.Arrangement)))
     if job.machines > 1:  # One worker has no policy or backend to speak of.
-        text = (f"{text} of " if len(workers) > 1 else "") + f"{job.machines} machines"
+        text = (f"{text} of " if len(workers) > 1 else "") + describe_machines(job.machines, job.fewest_machines)
     return text + "".join(f"; {way}" for way in ways)
 
 
@@ -265,4 +265,6 @@ def _timeline(run: Snapshot, logs: Mapping[str, SampledLog], axes: Axes) -> Iter
         for error in log.rare(ev.Error):
             text = error.message if run.is_pooled else f"{name}: {error.message}"
             yield Mark(clock(error.t), "failure" if error.outcome == "failed" else "info", text)
-        yield from (Mark(clock(e.t), "failure", f"{e.lost}; restarting {e.how}") for e in log.rare(ev.Again))
+        for again in log.rare(ev.Again):
+            text = f"{again.lost}; restarting {again.how}"
+            yield Mark(clock(again.t), "info" if again.type == "MachinesChanged" else "failure", text)

@@ -66,6 +66,10 @@ class DisksLost:
 
     arrivals: Holdings
     survivors: Collection[int] = ()
+    machines: int | None = None
+    """The size of the next group, if it may differ. Only the machine of a stage's own rank can supply its file."""
+    unusable: int = -1
+    """A checkpoint whose stage files are known not to fit that group."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,10 @@ slow link skips some. A pending checkpoint serves for a resume as long as its ma
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, CompleteCheckpoint, RequestStage
-from paceline.protocol.completion.events import Holdings, Stages
+from paceline.protocol.completion.events import DisksLost, Holdings, Stages
 from paceline.protocol.manifest import Manifest
 
 KEPT_PENDING = 2
@@ -42,6 +41,11 @@ class PendingCheckpoints:
 
     def __contains__(self, number: int) -> bool:
         return number in self._missing
+
+    @property
+    def newest(self) -> int:
+        """The number of the newest pending or complete checkpoint, or -1."""
+        return max([self.newest_complete, *self._missing])
 
     def lacks(self, number: int, rank: int) -> bool:
         """Return whether a checkpoint is pending, and still needs this machine's file."""
@@ -125,12 +129,18 @@ class PendingCheckpoints:
         free = (index for index in range(len(order)) if index not in order)
         return [next(free) if index is None else index for index in order]
 
-    def unreachable(self, arrivals: Holdings, survivors: Collection[int]) -> list[int]:
-        """List the checkpoints that need a disk which neither these machines nor these ranks have."""
+    def unreachable(self, lost: DisksLost) -> list[int]:
+        """List the checkpoints that need a file which the next group cannot supply."""
+
+        def is_supplied(number: int, rank: int, part: m.CheckpointFile) -> bool:
+            if lost.machines is not None and rank >= lost.machines:
+                return False
+            return rank in lost.survivors or bool(_holders(number, part, lost.arrivals))
+
         return [
             number
             for number, missing in self._missing.items()
-            if not all(rank in survivors or _holders(number, part, arrivals) for rank, part in missing.items())
+            if number == lost.unusable or not all(is_supplied(number, *stage) for stage in missing.items())
         ]
 
 

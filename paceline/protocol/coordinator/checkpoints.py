@@ -305,6 +305,11 @@ class CheckpointTracker:
         return manifest
 
     @property
+    def cost_s(self) -> float:
+        """How long a checkpoint takes. Only automatic ones are timed, and others are estimated from the model."""
+        return (self.automatic or AutomaticInterval()).seconds(self.spec) * MAX_COST
+
+    @property
     def is_committing(self) -> bool:
         return self.committing is not None
 

@@ -56,8 +56,8 @@ class Completion:
                 out = self._on_copy_failed(number, problem, now_s)
             case events.MachinesFormed(count):
                 pending.set_machines(count)
-            case events.DisksLost(arrivals, survivors):
-                out = [SetAsideCheckpoint(self._drop(each, now_s)) for each in pending.unreachable(arrivals, survivors)]
+            case events.DisksLost():
+                out = [SetAsideCheckpoint(self._drop(each, now_s)) for each in pending.unreachable(event)]
             case events.MachinesDismissed():
                 pending.set_machines(0)
                 self._keeps_stages = event.keeps_stages

@@ -12,6 +12,7 @@ from paceline.protocol.coordinator import message_validation
 from paceline.protocol.coordinator.completion import Completion
 from paceline.protocol.coordinator.departures import Departures
 from paceline.protocol.coordinator.preemption import Preemption
+from paceline.protocol.coordinator.regrouping import Regrouping
 from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import RunState
@@ -28,6 +29,7 @@ class Coordinator:
         self.startup = Startup(run)
         self.shutdown = Shutdown(run)
         self.preemption = Preemption(run, self.shutdown)
+        self.regrouping = Regrouping(run, self.preemption)
         self.completion = Completion(run.checkpoints, self.preemption, self.checkpoint_committed)
         self.departures = Departures(run, self.startup, self.shutdown)
         self.training_phases = TrainingPhases(run, self.startup)
@@ -79,7 +81,7 @@ class Coordinator:
 
     def interrupt(self) -> list[Action]:
         """End the run gracefully at the user's request, after the steps in progress."""
-        return self.shutdown.interrupt()
+        return self.regrouping.on_stop() + self.shutdown.interrupt()
 
     def tick(self, now_s: float) -> list[Action]:
         """Check leases and timeouts. The driver must call this several times per lease."""
@@ -91,11 +93,12 @@ class Coordinator:
         if self.run.training is not None and self.run.phase == "running":
             out += self.run.training.forget_layers(now_s - self.run.lease_s)
         out += self.training_phases.advance()
+        final_checkpoint = self.regrouping if self.regrouping.is_active else self.preemption
         return out + (
             self.startup.check_timeout(now_s)
             or self.departures.check_missing(now_s)
             or self.departures.check_timeout(now_s)
-            or self.preemption.check_timeout(now_s)
+            or final_checkpoint.check_timeout(now_s)
         )
 
     def checkpoint_event(self, event: CheckpointEvent, now_s: float) -> list[Action]:
@@ -110,8 +113,11 @@ class Coordinator:
         """Handle a checkpoint that `completion` counts as saved, or that has failed with a `problem`."""
         if self.run.phase == "ended" or self.run.training is None:
             return []
+        out = self.regrouping.on_checkpoint_ended(number, problem)
+        if self._has_ended:
+            return out
         try:
-            out = self.run.training.checkpoint_committed(number, problem)
+            out += self.run.training.checkpoint_committed(number, problem)
             return out + self.preemption.release_workers(number, problem) + self.training_phases.advance()
         except PacelineError as error:
             return self.run.abort(type(error).__name__, error.what, error.fix)
@@ -119,13 +125,18 @@ class Coordinator:
     def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
         """Handle a message, unless its sender has departed. An invalid one raises FrameError and changes nothing."""
         run = self.run
-        role, index = member
         if run.phase == "ended" or not leases.is_current(run.membership, member, incarnation):
             return []
-        if role == "worker":
+        if member[0] == "worker":
             message_validation.check(message, run.versions)
         leases.step(run.membership, leases.Seen(member, now_s))
         run.checkpoints.now_s = now_s
+        out = self.regrouping.observe(message)
+        return out if self._has_ended else out + self._route(member, incarnation, message, now_s)
+
+    def _route(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> list[Action]:
+        run = self.run
+        role, index = member
         try:
             match message:
                 case m.Heartbeat():
@@ -137,6 +148,7 @@ class Coordinator:
                     return out
                 case m.Suspend(alone=True) if role == "worker":
                     run.sigterm_on[index] = run.name_machine(index, message.machine)
+                    run.preempted_machines.add(max(0, message.machine))
                     return self.preemption.suspend_worker(index, incarnation)
                 case m.Suspend():
                     return self.preemption.suspend_run()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from paceline.errors import PacelineError, WorkerLost
+from paceline.errors import PacelineError, TooFewMachines, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.actions import LEFT_ON_REQUEST, LEFT_WITH_CHECKPOINT, Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
@@ -80,7 +80,8 @@ class Departures:
         """End the run with a process's error. An optional worker ends it only as the last to train, or the saver."""
         run = self.run
         role, index = member
-        if member == ("worker", self.shutdown.saver):
+        # Machines that cannot hold the model have no weights to save, and would fail again if they simply rejoined.
+        if member == ("worker", self.shutdown.saver) or failure.error == TooFewMachines.__name__:
             return run.abort(failure.error, failure.what, failure.fix)
         was_training = role == "worker" and run.phase == "running" and index in run.registered
         if role == "worker" and run.is_optional(index) and (run.unfinished - {index} or not was_training):

@@ -75,6 +75,11 @@ class Preemption:
         out += self._release(checkpoints.number, "no checkpoint was saved", "Interrupted")
         return out + (self._end_with_weights() if was_suspending else [])
 
+    def forget_waiting(self) -> None:
+        """Answer nobody who waits for a checkpoint, because the run ends with a later one."""
+        self._leaving.clear()
+        self._requests.clear()
+
     def awaits(self, number: int) -> bool:
         """Return whether a preempted worker would leave after checkpoint `number`."""
         return any(awaited <= number for awaited in self._leaving.values())

@@ -21,7 +21,8 @@ def run_status(run: RunState, machines: Status | None = None) -> Status:
     if run.phase == "saving":
         return Status("saving", f"the final weights{holdup}")
     if run.checkpoints.last is not None:
-        return Status("saving", f"checkpoint {run.checkpoints.last}, after which the run ends{holdup}")
+        sequel = "restarts" if run.is_regrouping else "ends"
+        return Status("saving", f"checkpoint {run.checkpoints.last}, after which the run {sequel}{holdup}")
     if run.interrupted:
         detail = "the script finishes its step" if run.is_pooled else "the workers finish their steps"
         return Status("stopping", detail + holdup)

@@ -71,6 +71,8 @@ class RunState:
     interrupted: bool = False
     has_ended_early: bool = False  # whether Ctrl-C on the last joined worker has ended the run
     sigterm_on: dict[int, str] = field(default_factory=dict)  # by worker, the name of its machine that got the signal
+    preempted_machines: set[int] = field(default_factory=set)  # the ranks of those machines
+    is_regrouping: bool = False  # whether the run restarts with other machines after its final checkpoint
     ctrl_c_on: dict[int, str] = field(default_factory=dict)
     suspended: set[int] = field(default_factory=set)  # workers that may exit, because their checkpoint is saved
     has_lost_rank_zero: bool = False  # whether it left during training, and no replacement has finished
@@ -206,6 +208,7 @@ class RunState:
         self.standby.discard(rank)
         self.suspended.discard(rank)
         self.sigterm_on.pop(rank, None)
+        self.preempted_machines.clear()
         self.ctrl_c_on.pop(rank, None)
         is_unfinished = self.phase != "saving" and (rank in self.expected or rank in self.registered)
         if is_unfinished and reason not in ("finished", UNPREPARED):

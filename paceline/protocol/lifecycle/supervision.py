@@ -6,7 +6,16 @@ import math
 from dataclasses import dataclass, field
 from enum import Enum
 
-from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, Suspended, WayTooLarge
+from paceline.errors import (
+    Interrupted,
+    MachinesChanged,
+    PacelineError,
+    ServerLost,
+    StopRequested,
+    Suspended,
+    TooFewMachines,
+    WayTooLarge,
+)
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.status import Status
@@ -22,6 +31,12 @@ MAX_REPLACEMENTS = 3
 
 MAX_RESTARTS = 3
 """Limits the restarts from one checkpoint, because a deterministic failure would repeat forever."""
+
+MAX_CHANGES = 100
+"""Limits the restarts from one checkpoint that only change a range of `machines`. The hub ends such a series itself,
+unless it cannot write to the run folder."""
+
+CHANGES = MachinesChanged | TooFewMachines
 
 
 class Order(bytes, Enum):
@@ -124,7 +139,8 @@ class Supervision:
         self._coordinator: Member = ("worker" if settings.is_colocated else "server", 0)
         self._is_training = False
         self._program_error: PacelineError | None = None
-        self._checkpoint, self._restarts = checkpoint, 0
+        self._checkpoint = checkpoint
+        self._restarts = self._changes = 0
         self._exit_by_s = self._stop_by_s = self._active_s = math.inf
 
     def on_started(self, member: Member, incarnation: int = 0) -> None:
@@ -216,14 +232,21 @@ class Supervision:
 
     def wants_restart(self, error: PacelineError | None) -> bool:
         """Return whether the children, which have all ended with `error`, should start again."""
+        if isinstance(error, CHANGES):
+            return self.may_restart
         if isinstance(error, WayTooLarge):
             return self._settings.restarts_for_memory and self.is_running
         return self.may_restart and isinstance(error, ServerLost)
 
-    def restart(self, checkpoint: int) -> bool:
-        """Prepare for new children that resume this checkpoint. Return False if that has failed too often."""
-        self._restarts = self._restarts + 1 if checkpoint == self._checkpoint else 1
-        if self._restarts > MAX_RESTARTS:
+    def restart(self, checkpoint: int, error: PacelineError | None = None) -> bool:
+        """Prepare for new children that resume this checkpoint after `error`. Return False if it was too often."""
+        if checkpoint != self._checkpoint:
+            self._restarts = self._changes = 0
+        if isinstance(error, CHANGES):
+            self._changes += 1
+        else:
+            self._restarts += 1
+        if self._restarts > MAX_RESTARTS or self._changes > MAX_CHANGES:
             return False
         self._children.clear()
         self._checkpoint, self._exit_by_s = checkpoint, math.inf
@@ -243,6 +266,8 @@ class Supervision:
                 return Interrupted("the run was ended by SIGTERM")
         if error is not None and self.lifecycle.is_suspending and not self.has_begun:
             error = Interrupted("the run was ended by SIGTERM before training began")
+        if isinstance(error, CHANGES) and self.lifecycle.is_suspending:
+            error = Interrupted("the run was ended by SIGTERM while its machines changed")
         if isinstance(error, Interrupted) and has_checkpoint:
             return Suspended(f"{error.what}, and keeps its earlier checkpoint")
         return error

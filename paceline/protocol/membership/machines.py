@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Generic, Self, TypeVar
 
-from paceline.protocol.messages.machines import MachineHello
+from paceline.protocol.messages.machines import MachineHello, Roster
 from paceline.protocol.status import Status
 
 SPARE_AFTER_S = 120.0
@@ -40,6 +40,7 @@ class PoolMember:
     is_spare: bool = False
     is_silent: bool = False
     """Whether server 0 has closed its link, because no heartbeat came."""
+    roster: Roster | None = None
 
     @property
     def rank(self: Self) -> int:
@@ -54,6 +55,11 @@ class PoolMember:
     def join(self) -> str:
         """An id that the devices of one `paceline join` share."""
         return self.hello.device.join if self.hello.device else self.hello.machine
+
+    @property
+    def process(self) -> str:
+        """An id that lasts across restarts of the run. A machine that has crashed returns with another."""
+        return f"{self.hello.host}/{self.hello.pid or self.hello.machine}"
 
     @property
     def device_index(self) -> int:
@@ -217,7 +223,6 @@ class MachinePool(Generic[M]):
         return []
 
     def _joined_group(self, now_s: float) -> list[M]:
-        """A writer leads. Otherwise the machine on the server's host does, or a much faster one."""
         ready = [
             each
             for each in in_device_order(self.waiting)
@@ -225,9 +230,14 @@ class MachinePool(Generic[M]):
         ]
         if self._is_full or len(ready) < self.size:
             return []
-        writers = [each for each in ready if each.hello.is_writer]
-        if self.needs_writer and not (writers or any(group[0].hello.is_writer for group in self.groups)):
+        leaders = [*ready, *(group[0] for group in self.groups)]
+        if self.needs_writer and not any(each.hello.is_writer for each in leaders):
             return []
+        return self._arrange(ready)
+
+    def _arrange(self, ready: list[M]) -> list[M]:
+        """Fill a group. A writer leads. Otherwise the machine on the server's host does, or a much faster one."""
+        writers = [each for each in ready if each.hello.is_writer]
         # If devices are left over, each join gets a place for its stage files, and then for its first devices.
         placed = sorted(ready, key=lambda each: (each.is_spare, not each.has_stage, each.device_index))
         placed = sorted(placed, key=lambda each: each not in writers)[: self.size]

@@ -49,6 +49,8 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     device_name: str = ""
     is_writer: bool = False
     """Whether `paceline run` has started it to write the program's files. It must lead."""
+    pid: int = 0
+    """Its process id, which stays the same when it runs its script again."""
 
 
 class Roster(Message, frozen=True, tag="Roster"):

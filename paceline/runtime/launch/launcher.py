@@ -20,6 +20,7 @@ from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.logged_status import has_ended_early
+from paceline.artifacts.events.restarts import forget_handover
 from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.artifacts.live.machines_progress import MachinesProgress
 from paceline.artifacts.live.progress import Progress
@@ -30,7 +31,7 @@ from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
 from paceline.config import unused_settings
 from paceline.config.cpu_count import cores
-from paceline.errors import Interrupted, JobError, PacelineError, Suspended
+from paceline.errors import Interrupted, JobError, PacelineError, Suspended, TooFewMachines
 from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
@@ -72,6 +73,19 @@ def refuse_command(job: Job, resume: object) -> None:
         raise JobError("this job has a command instead of a train function", fix)
 
 
+def check_range_of_machines(job: Job, local_workers: int) -> None:
+    """Raise JobError if the machines of a range could not come and go."""
+    if not job.has_elastic_machines:
+        return
+    what = f"machines = {job.fewest_machines}:{job.machines}"
+    if local_workers:
+        fix = f"use `paceline run` or `paceline serve`, which machines can join, or set machines = {job.machines}"
+        raise JobError(f"{what} in a run that launches all its machines itself", fix)
+    if not any(job.saves):
+        fix = 'the machines change through a checkpoint, so set save_every, as in "auto", or give one number'
+        raise JobError(f"{what} with save_every = {job.save_every!r}", fix)
+
+
 class Launcher:
     """Supervises a run's servers and `local_workers` workers, by default all of the job's. `on_ready` is called once
     the processes have started and the `invitation`, if any, exists. A resumed run keeps its invitation, unless
@@ -109,6 +123,7 @@ class Launcher:
         self.folder = Path()
         self.invitation = ""
         self._local_workers = job.workers if local_workers is None else local_workers
+        check_range_of_machines(job, self._local_workers)
         check_process_count(self._local_workers, job.shards, job.parallel.ranks)
         wait_s = job.start_s if wait_s is None else wait_s
         requested = 0 if programs is None else 1 if job.machines > 1 else programs.count
@@ -151,6 +166,7 @@ class Launcher:
             if needs_torch_at_start(self.job):
                 ensure_fork_server()
             offer.publish(project, self.job, folder, self.say)
+            forget_handover(folder)  # A launcher that was killed has left its own.
             self._log = EventLog(folder / "events" / "launcher.jsonl")
             self._log.write("job", **jobs.to_table(self.job))
             if self.job.network:
@@ -178,6 +194,9 @@ class Launcher:
                 if self.programs is not None:
                     self.programs.close()
                 is_complete = status == "ok" and not has_ended_early(folder)
+                if not is_complete:
+                    server_recovery.bring_back_checkpoints(folder)
+                forget_handover(folder)
                 if is_complete or not checkpoint_folder.any_saved(folder):
                     (folder / credentials.FILE).unlink(missing_ok=True)
                 if error is not None:
@@ -257,12 +276,12 @@ class Launcher:
 
     def _poll_programs(self) -> dict[str, Sequence[str]]:
         """Stop the run if a local program has failed. Return the programs' progress bars."""
-        if self.programs is None or (copies := self.programs.copies) is None:
+        if self.programs is None or self.programs.copies is None:
             return {}
-        copies.poll(may_start=self._supervision.is_running and bool(self._children.processes.alive))
-        if copies.error is not None:
+        may_start = self._supervision.is_running and bool(self._children.processes.alive)
+        if (error := self.programs.poll(may_start, self._supervision.has_begun)) is not None:
             self._handle_events()  # Signals come first, because they explain exits.
-            self._children.carry_out(self._supervision.on_program_failed(copies.error, time.monotonic()))
+            self._children.carry_out(self._supervision.on_program_failed(error, time.monotonic()))
         return self.programs.unfinished
 
     def _await_programs(self) -> None:
@@ -315,7 +334,9 @@ class Launcher:
         self._handle_events()
         if (lost := self._children_error()) is None or not self._supervision.wants_restart(lost):
             return False
-        if not self._supervision.restart(server_recovery.restart_point(self.folder)):
+        if isinstance(lost, TooFewMachines):
+            server_recovery.bring_back_checkpoints(self.folder)
+        if not self._supervision.restart(server_recovery.restart_point(self.folder), lost):
             self._progress.restart(f"{lost.what}; giving up after repeated restarts from the same checkpoint")
             return False
         checkpoint, how = server_recovery.rewind(self.folder, self.job, is_served=not self._local_workers)

@@ -9,6 +9,7 @@ from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import last, replay
+from paceline.artifacts.events.restarts import read_handover
 from paceline.artifacts.run import reopen
 from paceline.errors import JobError
 from paceline.job import Job
@@ -25,6 +26,12 @@ def restart_point(folder: Path) -> int:
         return -1
     found.manifest.check_resumable()
     return found.manifest.number
+
+
+def bring_back_checkpoints(folder: Path) -> None:
+    """Restore the checkpoints that were set aside for a smaller group of machines, which has saved none of its own."""
+    for number in read_handover(folder).set_aside:
+        checkpoint_folder.bring_back(folder, number)
 
 
 def rewind(folder: Path, job: Job, is_served: bool) -> tuple[str, str]:

@@ -114,79 +114,61 @@ class CoordinatorDriver:
         self._schedule = schedule
         self._end = end
         self._outbox: dict[Link | None, list[m.Message]] = {}
-        self._coordinator = Coordinator(run_state(job, logs, admission, checkpoint.manifest if checkpoint else None))
-        self.copies = StageCopies(owner, checkpoint, self._on_checkpoint_event, self._coordinator.order_machines)
+        self.coordinator = Coordinator(run_state(job, logs, admission, checkpoint.manifest if checkpoint else None))
+        self.copies = StageCopies(owner, checkpoint, self._on_checkpoint_event)
         self.mirrors = MirrorFeed(folder, session, any(job.saves), self._on_checkpoint_event)
         self._on_checkpoint_event(owner.contents())
         if checkpoint is not None and (code := last(folder / "events" / "server-0.jsonl", Code)):
-            self._coordinator.run.resumed_code = code.files
+            self.coordinator.run.resumed_code = code.files
 
     @property
     def is_gathering(self) -> bool:
         """Whether the run is still waiting for its initial workers."""
-        return self._coordinator.run.phase == "gathering"
-
-    @property
-    def has_ended(self) -> bool:
-        return self._coordinator.run.phase == "ended"
-
-    @property
-    def is_cut_short(self) -> bool:
-        """Whether the user has stopped the run."""
-        return self._coordinator.run.is_cut_short
-
-    @property
-    def preempted_machine(self) -> str:
-        """The name of the machine whose SIGTERM makes the run's only worker leave. It is empty if there is none."""
-        return next(iter(self._coordinator.run.sigterm_on.values()), "")
+        return self.coordinator.run.phase == "gathering"
 
     @property
     def joined_ranks(self) -> list[int]:
         """The workers that no launcher of this run has started, from their `prepare()` until their end or the run's."""
-        run = self._coordinator.run
-        return [] if self.has_ended else [rank for rank in run.registered if run.admission.is_external(rank)]
+        run = self.coordinator.run
+        return [] if run.phase == "ended" else [rank for rank in run.registered if run.admission.is_external(rank)]
 
     def status(self, machines: Status | None) -> Status:
-        return run_status(self._coordinator.run, machines)
-
-    def abort(self, error: str, what: str, fix: str) -> None:
-        """End the run with the error of this name."""
-        if self._coordinator.run.phase != "ended":
-            self._execute(self._coordinator.run.abort(error, what, fix))
+        return run_status(self.coordinator.run, machines)
 
     def assign_slot(self, wanted: int, former: Collection[int]) -> tuple[int, int]:
         """Return the rank and incarnation for a joining worker. Raises NoPlace."""
-        return self._coordinator.assign_slot(wanted, former)
+        return self.coordinator.assign_slot(wanted, former)
 
     def rejoin_status(self, rank: int, incarnation: int) -> m.RejoinStatus:
-        return self._coordinator.rejoin_status(rank, incarnation)
+        return self.coordinator.rejoin_status(rank, incarnation)
 
     def interrupt(self) -> None:
-        self._execute(self._coordinator.interrupt())
+        self.execute(self.coordinator.interrupt())
 
     def arrive(self, member: Member, incarnation: int, now_s: float, has_lease: bool = True) -> None:
-        self._execute(self._coordinator.connect(member, incarnation, now_s, has_lease))
+        self.execute(self.coordinator.connect(member, incarnation, now_s, has_lease))
 
     def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> None:
-        self._execute(self._coordinator.receive(member, incarnation, message, now_s))
+        self.execute(self.coordinator.receive(member, incarnation, message, now_s))
 
     def close(self, member: Member, incarnation: int, reason: str, now_s: float) -> None:
-        self._execute(self._coordinator.disconnect(member, incarnation, reason, now_s))
+        self.execute(self.coordinator.disconnect(member, incarnation, reason, now_s))
 
     def tick(self, now_s: float) -> None:
         """Check leases. Any received bytes count as a heartbeat, since one message may take long on a slow link."""
         self.receive(("server", 0), 0, m.Heartbeat(), now_s)
         for member, link in self._links.items():
             self.receive(member, link.peer.incarnation, m.Heartbeat(), link.peer.seen_s())
-        self._execute(self._coordinator.tick(now_s))
+        self.execute(self.coordinator.tick(now_s))
 
-    def _execute(self, outs: list[Action]) -> None:
+    def execute(self, outs: list[Action]) -> None:
+        """Carry out actions of the coordinator."""
         for out in outs:
             match out:
                 case LogEvent(kind, fields):
                     self._log.write(kind, **fields)
                     if kind in ("join", "leave"):
-                        training = self._coordinator.run.training
+                        training = self.coordinator.run.training
                         self.on_training(training is not None and bool(training.updates.workers))
                     elif kind in WARNINGS:
                         logger.warning(fields["text"])
@@ -217,7 +199,7 @@ class CoordinatorDriver:
                     self._end(by_name(error)(what, fix) if error else None)
 
     def _on_checkpoint_event(self, event: CheckpointEvent) -> None:
-        self._execute(self._coordinator.checkpoint_event(event, time.monotonic()))
+        self.execute(self.coordinator.checkpoint_event(event, time.monotonic()))
 
     def _enqueue(self, link: Link | None, message: m.Message) -> None:
         """Queue a message until the end of this loop iteration. A `link` of None means this server."""

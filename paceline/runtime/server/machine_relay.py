@@ -19,7 +19,6 @@ class Machine(PoolMember):
     """A member of the pool with its connections. `link` is None while it is absent."""
 
     link: Link | None = None
-    roster: m.Roster | None = None
     stream: MachineStream = field(default_factory=lambda: MachineStream(m.SERVER, m.SERVER))
     tunnel: Tunnel | None = None
     unreachable: set[int] = field(default_factory=set)

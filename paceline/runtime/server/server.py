@@ -17,10 +17,8 @@ from paceline.artifacts.checkpoints import uploads
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.event_types import MachineTraffic
 from paceline.artifacts.events.memory_use import MemorySampler
 from paceline.artifacts.events.peak_memory import peak_bytes
-from paceline.artifacts.events.reader import last
 from paceline.atomic_files import ARCHIVE
 from paceline.atomic_files import link as link_file
 from paceline.comm import transport
@@ -137,14 +135,11 @@ class Server:
                 self._owner,
                 self._session,
             )
-            copies, self._mirrors = self._coordinator.copies, self._coordinator.mirrors
+            self._mirrors = self._coordinator.mirrors
             self._reception = Reception(job, self._session, folder, addresses, own, self._coordinator, self._links, log)
             if job.machines > 1:
-                traffic = last(folder / "events" / "server-0.jsonl", MachineTraffic)
-                notices, sent_bytes = self._connections.notices, traffic.nbytes if traffic else 0
-                self._hub = MachineHub(
-                    job, self._loop, log, self._coordinator, copies, self._accept, notices, sent_bytes
-                )
+                notices = self._connections.notices
+                self._hub = MachineHub(job, folder, self._loop, log, self._coordinator, self._accept, notices)
             StatusFeed(self._coordinator, self._reception, self._hub, self._links, log).start(self._loop)
         self._loop.listen(listener, token, self._accept)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -23,31 +23,18 @@ _REQUEST = msgspec.msgpack.Decoder(tuple[m.WriteFile | m.ReadFile | m.StageFaile
 class StageCopies:
     """Runs on the server's event loop. `resumed` is the checkpoint that this server process started from.
 
-    `report` and `order` lead to the coordinator's `checkpoint_event` and `order_machines`.
+    `report` leads to the coordinator's `checkpoint_event`.
     """
 
     def __init__(
-        self,
-        owner: FolderOwner,
-        resumed: Checkpoint | None,
-        report: Callable[[events.CheckpointEvent], object],
-        order: Callable[[events.Holdings], list[int] | None],
+        self, owner: FolderOwner, resumed: Checkpoint | None, report: Callable[[events.CheckpointEvent], object]
     ) -> None:
-        self.order = order
         self._owner, self._resumed, self._report = owner, resumed, report
         self._machines: Sequence[Post] = ()
 
     def attach(self, machines: Sequence[Post]) -> None:
         """Start copying from the machines of a new group, given by rank."""
         self._machines = machines
-        self._report(events.MachinesFormed(len(machines)))
-
-    def abandon_unless_held(self, holdings: events.Holdings, survivors: Collection[int] = ()) -> None:
-        """Set aside the pending checkpoints that need a disk which neither these machines nor these ranks have."""
-        self._report(events.DisksLost(holdings, survivors))
-
-    def stop(self, keeps_stages: bool) -> None:
-        self._report(events.MachinesDismissed(keeps_stages))
 
     def request(self, action: RequestStage) -> None:
         self._machines[action.rank](msgspec.msgpack.encode(action.request))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import hmac
 import math
+import os
 import socket
 import threading
 import time
@@ -76,7 +77,7 @@ class MachineLinks:
             self._listeners.append(transport.bind(f"unix:{path}")[0])
         for listener in self._listeners:
             close_in_forks(listener)
-        self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname())
+        self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname(), pid=os.getpid())
         self._unreported_bytes = 0
         self._backlogged: set[Link] = set()
         """The direct links whose stream holds back segments until they have drained."""
@@ -334,5 +335,6 @@ class MachineLinks:
 def reachable_host(link: socket.socket, job: Job) -> str:
     """Return this host's address. A link to a server on the same host may use loopback although peers are remote."""
     host = transport.own_host(link)
-    is_hidden = transport.is_loopback(host) and job.place(0)[0] in transport.WILDCARD_HOSTS
+    has_remote_peers = job.place(0)[0] in transport.WILDCARD_HOSTS or bool(job.hosts and not job.listen)
+    is_hidden = transport.is_loopback(host) and has_remote_peers
     return transport.own_address() if is_hidden else host

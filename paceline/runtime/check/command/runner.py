@@ -243,7 +243,8 @@ class _Check:
     def _resume(self, job: Job, compared: Comparison, expected: list[StepRecord]) -> Finding:
         if not checkpoint_folder.any_saved(self._run_folder):
             return Finding("not checked", NOT_SAVED)
-        done = sum(checkpoint_folder.resumable(self._run_folder, job.machines).manifest.versions)
+        saved = checkpoint_folder.resumable(self._run_folder, job.machines, job.has_elastic_machines)
+        done = sum(saved.manifest.versions)
         if done >= len(expected):
             return Finding("not checked", NOT_SAVED)
         plan = self._plan("shared", len(expected), done_steps=done, is_last=True)
