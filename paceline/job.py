@@ -398,14 +398,14 @@ class Job:
     @property
     def over_tcp(self) -> bool:
         """Whether servers listen on TCP."""
-        return self.link == "tcp" or bool(self.servers.hosts or self.listen)
+        return self.link == "tcp" or bool(self.servers.hosts or self.listen or self.hosts)
 
     @property
     def shares_memory(self) -> bool:
         """Whether processes of one host exchange tensors in shared memory. A codec rules that out, so that results do
         not depend on the link."""
         return (
-            (bool(self.listen) or not self.over_tcp)
+            (bool(self.listen or self.hosts) or not self.over_tcp)
             and not self.pace("worker", 0)
             and not self.has_fixed_codec
             and self.codec_down == "none"

@@ -34,6 +34,9 @@ def check(
     two workers unless you give --machines. A difference is shown with its step and tensor, and the exit code is 1.
     """
     job = job_from_arguments(target, set_) if target else _job_of_command(set_ or [])
+    if job.hosts:
+        fix = "check on this machine without --hosts, or add --listen and use `paceline join` on the others"
+        raise JobError(f"hosts = {','.join(job.hosts)}, but `paceline check` starts no machines over ssh", fix)
     if target and job.machines == 1 and not job.command:
         from paceline.runtime.check import runner
 

@@ -151,6 +151,8 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         path = flag[2:].replace("-", "_")
         if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
             path, value = path.removeprefix("no_"), "false"
+        elif path == "no_hosts" and not equals:
+            path = "hosts"
         elif path in ("offer_project", "ddp") and not equals:
             value = "true"
         elif not equals:

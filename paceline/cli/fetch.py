@@ -14,7 +14,7 @@ from pathlib import Path
 from paceline.cli import background
 from paceline.runtime.cluster import invitation
 from paceline.runtime.project.fetch import fetch_project
-from paceline.runtime.project.rules import STARTED_IN
+from paceline.runtime.project.rules import OVER_SSH, STARTED_IN
 
 PATH_FLAGS = ("mirror", "stage-folder")
 
@@ -22,7 +22,8 @@ PATH_FLAGS = ("mirror", "stage-folder")
 def fetch_and_join(words: Sequence[str], flags: Mapping[str, object], asks: bool, detach: bool) -> int:
     """Run `paceline join --fetch WORDS FLAGS`. It returns only with `detach`, and otherwise replaces this process."""
     start = Path.cwd()
-    where = words[0] if words and invitation.is_run_location(words[0]) else ""
+    may_name_run = bool(words) and OVER_SSH not in os.environ
+    where = words[0] if may_name_run and invitation.is_run_location(words[0]) else ""
     invited = invitation.find_for_this_host(where)
     folder, script = fetch_project(invited, start, words[1:] if where else words, asks)
     words = [where, *script] if invitation.HOST_PORT.fullmatch(where) else script

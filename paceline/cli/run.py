@@ -12,6 +12,7 @@ from paceline.cli.shared import Json, Resume, Sets, plain_console
 from paceline.cli.training import Detach, NewInvitation, job_from_arguments, show_run
 from paceline.errors import JobError
 from paceline.log import notice
+from paceline.user_input import read_toml
 
 if TYPE_CHECKING:
     from paceline.job import Job
@@ -25,7 +26,9 @@ def run(
     job_file: str = "",
     /,
     *,
-    devices: Annotated[str | None, Parameter(help="With --listen: how many of this host's GPUs train, or all.")] = None,
+    devices: Annotated[
+        str | None, Parameter(help="With --listen or --hosts: how many of this host's GPUs train, or all.")
+    ] = None,
     memory: Annotated[str | None, Parameter(help="Memory for training on each device here, as 8GB.")] = None,
     resume: Resume = "",
     new_invitation: NewInvitation = False,
@@ -36,12 +39,14 @@ def run(
     """Run a training command on several machines: `paceline run --machines 2 -- python train.py`.
 
     A program that uses Trainer, accelerate or Lightning needs no change. With --listen 0.0.0.0:7000, this machine is
-    one of them, and the others use `paceline join`. Without it, all run here. The default is --machines 2.
+    one of them, and the others use `paceline join`. With --hosts gpu2,me@rented:2222, it starts them over ssh.
+    Without either, all run here. The default is --machines 2.
     For a program that is written for torchrun, use --ddp --workers 2.
     """
     from paceline.cli import background
     from paceline.runtime.api.run import program_launcher
     from paceline.runtime.launch.machine_options import MachineOptions
+    from paceline.runtime.ssh.remote_hosts import RemoteHosts
 
     job = _job(job_file, set_ or [], resume)
     if job.ddp and resume:
@@ -52,13 +57,17 @@ def run(
         logs = Path(resume, "log") if resume else Path(job.runs)
         return background.serve(job_file, flags | {"devices": devices, "memory": memory}, set_ or [], logs, "run")
     machine = MachineOptions.parse(memory, "", devices)
+    job = _with_hosts(job, job_file, set_ or [], resume, machine.devices)
     if job.ddp:
         _run_ddp(job, machine, json_)
         return 0
-    launcher = program_launcher(job, machine, background.serve_announcer(), resume, new_invitation)
+    remote = RemoteHosts(job, resume)
+    launcher = program_launcher(job, machine, background.serve_announcer(), resume, new_invitation, remote)
     if job.workers > 1 and not resume:
         notice(f"each worker takes the program's batch, as under DDP, so a step has {job.workers} of them")
-    show_run(launcher.run(), json_)
+    with remote:
+        finished = launcher.run()
+    show_run(finished, json_)
     if not json_ and launcher.programs is not None and os.path.isdir(output := launcher.programs.output):
         shown = os.path.relpath(output) if Path(output).is_relative_to(Path.cwd()) else output
         plain_console().print(f"The program's own output is in {shown}", markup=False, highlight=False, soft_wrap=True)
@@ -91,5 +100,22 @@ def _job(job_file: str, sets: list[str], resume: str) -> Job:
     for key in settings.keys() & {"nproc_per_node", "nnodes", "num_processes"}:
         fix = "give the number of ranks as --ddp --workers N, or put that launcher and its flags after `--`"
         raise JobError(f"--{key} is a flag of another launcher", fix)
-    is_given = settings.keys() & {*SETTINGS_OF_WORKERS, "parallel"} or any(map(jobs.is_parallel_key, settings))
-    return jobs.job(**(settings if is_given or settings.get("ddp") else {"machines": 2} | settings))
+    is_given = _is_for_workers(set(settings)) or settings.get("ddp")
+    return jobs.job(**(settings if is_given else {"machines": 2} | settings))
+
+
+def _is_for_workers(keys: set[str]) -> bool:
+    from paceline import job as jobs
+
+    return bool(keys & {*SETTINGS_OF_WORKERS, "parallel"}) or any(map(jobs.is_parallel_key, keys))
+
+
+def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int | None) -> Job:
+    """Fill in the settings that `hosts` implies, unless the user has given them."""
+    from paceline import job as jobs
+    from paceline.runtime.ssh import counting
+
+    has_file = job_file.lower().endswith(".toml")
+    named = set(jobs.with_sets(read_toml(job_file, "job file") if has_file else {}, tuple(sets)))
+    is_stored = bool(resume) and not has_file
+    return counting.with_hosts(job, named, _is_for_workers(named), devices or 1, is_stored)

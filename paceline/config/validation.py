@@ -8,7 +8,7 @@ import os
 from typing import Any
 
 from paceline.comm.endpoints import read_endpoints
-from paceline.config import combinations
+from paceline.config import combinations, hosts
 from paceline.config.local_sgd import Outer
 from paceline.errors import JobError
 from paceline.user_input import check_nesting
@@ -32,6 +32,7 @@ MAX_DDP_RANKS = 64
 
 def check(job: Any) -> None:
     """Raise JobError for the first invalid setting of a Job."""
+    hosts.check(job)
     _check_ddp(job)
     _check_ranges(job)
     _check_range_of_machines(job)

@@ -43,7 +43,7 @@ def prefer_loopback(address: str) -> str:
     endpoints = endpoints_of(address)
     if "#" not in address or all(is_loopback(host) for host, _ in endpoints):
         return address
-    own = interfaces.interface_names()
+    own = [host for host in interfaces.interface_names() if not is_loopback(host)]  # A tunnel keeps its place.
     return with_endpoints(address, [*(Endpoint(LOOPBACK, port) for host, port in endpoints if host in own), *endpoints])
 
 

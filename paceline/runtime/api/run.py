@@ -7,6 +7,7 @@ import functools
 import logging
 import os
 import signal
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,12 +28,13 @@ from paceline.runtime.program import command
 from paceline.runtime.program.channel import Assignment
 from paceline.runtime.program.check_plan import CheckPlan
 from paceline.runtime.program.copies import Copies
-from paceline.runtime.project.rules import STARTED_IN
+from paceline.runtime.project.rules import OVER_SSH, STARTED_IN
 from paceline.runtime.project.versions import report_version_differences
 from paceline.runtime.script.loading import Script
 
 if TYPE_CHECKING:
     from paceline.runtime.launch.launcher import Launcher
+    from paceline.runtime.ssh.remote_hosts import RemoteHosts
 
 logger = logging.getLogger(__name__)
 
@@ -45,9 +47,16 @@ EXAMPLE = "paceline run --machines 2 -- python train.py"
 
 
 def program_launcher(
-    job: Job, machine: MachineOptions, on_ready: Callable[[Launcher], object], resume: str, new_invitation: bool
+    job: Job,
+    machine: MachineOptions,
+    on_ready: Callable[[Launcher], object],
+    resume: str,
+    new_invitation: bool,
+    remote: RemoteHosts,
 ) -> Launcher:
-    """Return a launcher that serves `job`, and runs its command: once with `listen`, and otherwise in every place.
+    """Return a launcher that serves `job`, and runs its command: once with `listen` or `hosts`, else in every place.
+
+    Run it inside a `with` block of `remote`.
 
     Raises:
         JobError, ScriptError: The run cannot start. No process has been started.
@@ -56,6 +65,7 @@ def program_launcher(
     from paceline.runtime.api.serve import with_default_saving
     from paceline.runtime.launch.launcher import Launcher, check_process_count
     from paceline.runtime.launch.local_programs import LocalPrograms
+    from paceline.runtime.ssh.counting import check_places
 
     if not job.command:
         fix = "continue it with `paceline train` or `serve`" if resume else f"give it after `--`, as in `{EXAMPLE}`"
@@ -66,8 +76,10 @@ def program_launcher(
     except JobError as error:
         raise JobError(error.what.replace(f'listen = "{invitation.LISTEN}"', "`paceline run`"), error.fix) from None
     places = job.workers * job.machines
-    count = (machine.devices or 1) if job.listen else places
-    if machine.devices and not (job.listen and count <= places):
+    count = (machine.devices or 1) if job.listen or job.hosts else places
+    if job.hosts:
+        check_places(job, count + len(job.hosts))
+    elif machine.devices and not (job.listen and count <= places):
         fix = "add --listen and enough --machines. Without --listen, all of them run here and take the GPUs in turn"
         raise JobError(f"--devices offers {machine.devices} of this host's GPUs to a run with {places} places", fix)
     check_process_count(count, job.shards)
@@ -81,7 +93,7 @@ def program_launcher(
         on_ready=on_ready,
         resume=Path(resume) if resume else None,
         new_invitation=new_invitation,
-        programs=LocalPrograms(count, _join_options(job, machine)),
+        programs=LocalPrograms(count, _join_options(job, machine), remote if job.hosts else None),
     )
 
 
@@ -93,11 +105,15 @@ def join_if_command(
     Raises:
         PacelineError: The run is unreachable, or the program could not start, has failed or was stopped.
     """
-    where = words[0] if words and invitation.is_run_location(words[0]) else ""
+    is_over_ssh = bool(os.environ.pop(OVER_SSH, ""))
+    if is_over_ssh:
+        threading.Thread(target=_end_with_input, name="paceline-lifeline", daemon=True).start()
+    where = words[0] if words and not is_over_ssh and invitation.is_run_location(words[0]) else ""
     own = words[1:] if where else words
     first = "".join(own[:1])
     is_train_function = ":" in first or (first.endswith(".py") and not os.path.isfile(first))
-    if (is_train_function and STARTED_IN not in os.environ) or REPEATED & os.environ.keys():
+    has_runs_files = is_over_ssh or STARTED_IN in os.environ
+    if (is_train_function and not has_runs_files) or REPEATED & os.environ.keys():
         return False
     invited = invitation.find_for_this_host(where)
     if not (table := find_leader(invited.address, invited.token, "").job).get("command"):
@@ -123,6 +139,12 @@ def join_if_command(
     else:
         join_check(assignment, supervise)
     return True
+
+
+def _end_with_input() -> None:
+    """Die with the ssh agent, which holds the other end of standard input. The program's copies then end too."""
+    os.read(0, 1)
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _join_ddp(

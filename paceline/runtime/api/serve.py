@@ -133,6 +133,8 @@ def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) 
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     if job.ddp:
         count = f"{job.workers} rank{'s' * (job.workers > 1)}"
+    if job.hosts and job.listen in ("", LISTEN):
+        return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."
     if job.command and not job.listen:
         return f"{launcher.folder} runs {count} on this host."
     script = launcher.script if isinstance(launcher, Launcher) else Script()
@@ -148,7 +150,11 @@ def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) 
         how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
     if job.command:
         here = "including this machine's" if job.ddp else "including this one"
-        return f"{launcher.folder} trains on {count}, {here}. On each other machine {how}"
+        if job.hosts:
+            here += f", and {', '.join(job.hosts)} over ssh"
+        return (
+            f"{launcher.folder} trains on {count}, {here}. On each {'further' if job.hosts else 'other'} machine {how}"
+        )
     if not (script.path or script.module):
         how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
     return f"{launcher.folder} waits for {count}. On each machine {how}"

@@ -31,6 +31,8 @@ from paceline.runtime.launch.machine_options import MachineOptions
 from paceline.runtime.program import command
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.project import offer
+from paceline.runtime.ssh.counting import check_places
+from paceline.runtime.ssh.remote_hosts import RemoteHosts
 
 logger = logging.getLogger(__name__)
 
@@ -57,14 +59,21 @@ class DdpLauncher:
         rank_command = launch_commands.read_command(job.command, workers)
         command.resolve(rank_command.words)
         command.warn_of_other_python(rank_command.words)
+        started = launch_commands.local_ranks(rank_command, machine.devices)
+        if job.hosts:
+            started += launch_commands.local_ranks(rank_command, None) * len(job.hosts)
+            workers = workers or rank_command.ranks or started
         arrangement = launch_commands.arrange(
             rank_command,
             workers=workers,
             devices=machine.devices,
-            has_listen=bool(job.listen),
+            has_listen=bool(job.listen or job.hosts),
             max_restarts=job.max_restarts or None,
         )
         self.job = jobs.job(job, workers=arrangement.workers, max_restarts=arrangement.max_restarts)
+        if job.hosts:
+            check_places(self.job, started)
+        self._remote = RemoteHosts(self.job)
         self.folder = Path()
         self.invitation = ""
         self._agent = Agent(self.job, rank_command, arrangement.local_ranks, is_first=True)
@@ -82,6 +91,7 @@ class DdpLauncher:
         # The ranks slow their own links down, so the listener needs no emulated host.
         hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN, network=""))
         with (
+            self._remote,
             hosts.listeners() as ([listener], [address]),
             make_or_reopen(job, None) as (self.folder, _),
             stop_request.accepting(self.folder),
@@ -120,11 +130,17 @@ class DdpLauncher:
             self._on_ready(self)
             logger.info(OWN_CHECKPOINTS)
 
-            def follow_stop_request() -> None:
+            own = Invitation(address, token)
+            self._remote.start(self.folder, own, invited)
+
+            def meanwhile() -> None:
                 if stop_request.is_made(self.folder):
                     hub.stop(StopRequested("the run was stopped by `paceline stop`"), signal.SIGINT)
+                has_started = self._agent.state.attempt >= 0
+                if (error := self._remote.poll(is_open=True, has_trained=has_started)) is not None:
+                    hub.stop(error, signal.SIGTERM)
 
-            self._agent.run(Invitation(address, token), self.folder / "log", follow_stop_request)
+            self._agent.run(own, self.folder / "log", meanwhile)
         if self.job.workers > 1 and not hub.has_carried_ranks:
             notice(
                 "the program has not called init_process_group, so its copies did not train together. Turn on its "

@@ -68,6 +68,8 @@ def prepare_rank() -> None:
         if connection is not None:
             connection.close()
 
+    # A rank may load its model for minutes before it connects. The pause leaves a connection time for its last words.
+    channel.end_with_supervisor(functools.partial(time.sleep, LAST_WORDS_S))
     installation.install(place.rank, job.workers, connect)
     atexit.register(at_exit)  # It runs after the program's own handlers, which may still make calls.
 

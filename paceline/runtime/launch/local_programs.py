@@ -7,13 +7,15 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from paceline import job as jobs
 from paceline.artifacts.live.progress import Progress
 from paceline.artifacts.live.terminal_output import Screen
+from paceline.errors import PacelineError
 from paceline.job import Job
 from paceline.log import PREFIX
+from paceline.runtime.cluster.invitation import Invitation, of_run
 from paceline.runtime.launch.socket_folder import socket_folder
 from paceline.runtime.program.channel import Assignment
 from paceline.runtime.program.check_plan import CheckPlan
@@ -23,18 +25,27 @@ EXIT_S = 20.0
 """Once a run has stopped or failed, its programs get this long to close their files and trackers."""
 
 
+class RemotePrograms(Protocol):
+    """The copies on other machines, as `runtime/ssh/remote_hosts.py` starts them."""
+
+    def start(self, folder: Path, own: Invitation, advertised: Invitation) -> None: ...
+
+    def poll(self, is_open: bool, has_trained: bool) -> PacelineError | None: ...
+
+
 class LocalPrograms:
     """Shows the first copy's output, and only the diagnostics of the others. Call `start`, and finally `close`.
 
     Args:
         options: Keywords of `paceline.join`.
+        remote: They start at the first `poll`, when the run has its invitation.
 
     Attributes:
         check: Set it before `start` if the run is part of `paceline check`.
         output: After `close`, the folder that the program's library has named for its files, if any.
     """
 
-    def __init__(self, count: int, options: Mapping[str, Any]) -> None:
+    def __init__(self, count: int, options: Mapping[str, Any], remote: RemotePrograms | None = None) -> None:
         self.copies: Copies | None = None
         self.check: CheckPlan | None = None
         self.output = ""
@@ -42,6 +53,9 @@ class LocalPrograms:
         self._screens = defaultdict[int, Screen](Screen)
         self._cleanup = contextlib.ExitStack()
         self._exit_by_s: float | None = None
+        self._remote = remote
+        self._unstarted: tuple[Path, Invitation] | None = None
+        """The run's folder and this machine's invitation, until the remote copies have started."""
 
     def start(self, job: Job, invited: str, folder: Path, progress: Progress, host_of: Callable[[int], str]) -> None:
         def show(index: int, data: bytes) -> None:
@@ -52,6 +66,20 @@ class LocalPrograms:
         assignment = Assignment(invited, jobs.to_table(job), is_local=True, options=self._options, check=self.check)
         private = Path(self._cleanup.enter_context(socket_folder()))
         self.copies = Copies(assignment, self.count, private, folder / "log", show, host_of)
+        self._unstarted = folder, Invitation.read(invited)
+
+    def poll(self, may_start: bool, has_trained: bool) -> PacelineError | None:
+        """Show new output, and handle exits. Return the error of a copy whose failure ends the run."""
+        assert self.copies is not None
+        self.copies.poll(may_start)
+        if self._remote is None:
+            return self.copies.error
+        if self._unstarted is not None and may_start:
+            folder, own = self._unstarted
+            self._unstarted = None
+            self._remote.start(folder, own, Invitation.read(of_run(str(folder))))
+        remote_error = self._remote.poll(may_start, has_trained)
+        return self.copies.error or remote_error
 
     @property
     def unfinished(self) -> dict[str, Sequence[str]]:

@@ -23,9 +23,8 @@ from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backof
 from paceline.log import TransferProgress
 from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
-from paceline.runtime.project import consent, rules
-from paceline.runtime.project.listing import open_inside
-from paceline.runtime.project.offer import has_contents
+from paceline.runtime.project import consent, kept_copy, rules
+from paceline.runtime.project.kept_copy import is_intact, make_executable
 from paceline.runtime.project.versions import report_version_differences
 
 REPLY_TIMEOUT_S = 30.0
@@ -63,10 +62,14 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
         raise JobError("the run names no script or command", "name one: `paceline join --fetch script.py:train`")
     digest = hashlib.sha256(msgspec.json.encode([offer.run, offer.command, offer.script, offer.files])).hexdigest()
     name = "-".join(re.findall(r"\w+", offer.name[:40])) or "project"
+    if rules.OVER_SSH in os.environ:  # The user who has started the run is this machine's too.
+        report_version_differences(invited)
+        folder = kept_copy.update(parent, name, digest, offer.files, lambda *what: _Download(invited, *what).run())
+        return Fetched(folder, command)
     folder = parent / f"{name}-{digest[:8]}"
     if _is_fetched(folder, digest):
         consent.say(f"The project is already in {folder.name}/. Running there: {shlex.join(command)}")
-        if edited := [file.path for file in offer.files if not _is_intact(folder, file.path, file)]:
+        if edited := [file.path for file in offer.files if not is_intact(folder, file.path, file)]:
             consent.say(f"Changed on this machine: {rules.shortened(edited, 5)}. Remove the folder to fetch it again.")
         report_version_differences(invited)
         return Fetched(folder, command)
@@ -104,12 +107,6 @@ def _is_fetched(folder: Path, digest: str) -> bool:
     """Return whether this user has accepted that offer. In a shared folder, someone else could have made the mark."""
     with contextlib.suppress(OSError):
         return folder.lstat().st_uid == os.geteuid() and (folder / rules.FETCHED_MARK).read_bytes() == digest.encode()
-    return False
-
-
-def _is_intact(folder: Path, path: str, listed: m.ProjectFile) -> bool:
-    with contextlib.suppress(OSError), open_inside(folder, path) as file:
-        return has_contents(file, listed)
     return False
 
 
@@ -165,7 +162,7 @@ class _Download:
         except SaveError as error:  # A wrong size or checksum is reported below, under the file's own name.
             if isinstance(error.__cause__, OSError):
                 raise error.__cause__ from None
-        if not _is_intact(self._scratch, file.sha256, file):
+        if not is_intact(self._scratch, file.sha256, file):
             what = f"nothing was fetched, because {file.path} arrived with another size or hash than was offered"
             raise SaveError(what, "fetch again, or copy the project here and join without --fetch")
         self._store(file)
@@ -181,6 +178,6 @@ class _Download:
             what = f"nothing was fetched, because this file system cannot tell {file.path} from another offered name"
             raise JobError(what, "rename one of them on the serving machine")
         path.parent.mkdir(parents=True, exist_ok=True)
-        mode = (self._scratch / file.sha256).rename(path).stat().st_mode
+        (self._scratch / file.sha256).rename(path)
         if file.is_executable:
-            path.chmod(mode | (mode & 0o444) >> 2)
+            make_executable(path)

@@ -26,6 +26,9 @@ ROOT_MARKER = ".project-root"
 STARTED_IN = "PACELINE_STARTED_IN"
 """Holds the folder in which `join --fetch` was typed. Stage files stay there, so they outlast a changed project."""
 
+OVER_SSH = "PACELINE_OVER_SSH"
+"""Is set for a `paceline join` that `--hosts` has started. It keeps one copy of the project, and ends with stdin."""
+
 
 class Reason(StrEnum):
     """Why a file or folder stays on the serving machine, in the order in which reasons are shown."""

@@ -321,6 +321,8 @@ class MachineLinks:
         """Server 0 tells the user about its relaying once both machines have reported each other."""
         assert self.roster is not None
         is_near = self.roster.hosts[peer] == transport.host()
+        if self._job.hosts and self.roster.hosts[0] in (transport.host(), self.roster.hosts[peer]):
+            return  # Between the first machine and a host, ssh is the expected route, and no detour.
         if self._server is not None and not (is_near or self.is_direct(peer) or self._is_ending.is_set()):
             self._server.send(m.Unreachable(peer))
 

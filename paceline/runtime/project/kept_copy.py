@@ -1,0 +1,165 @@
+"""The one copy of a project that a host of `--hosts` keeps from run to run. It is updated in place.
+
+Only offered files are replaced or removed, so what programs have written there stays. A `paceline join` holds a shared
+lock on its copy. A run with other files meanwhile gets a second copy, so that no program's code changes under it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from paceline.errors import SaveError, TimedOut
+from paceline.log import notice
+from paceline.posix import fcntl
+from paceline.protocol import messages as m
+from paceline.runtime.project import rules
+from paceline.runtime.project.listing import open_inside
+from paceline.runtime.project.offer import has_contents
+
+RECORD = ".paceline-files"
+"""Lists the files that were written into the copy."""
+
+REPLACED = ".paceline-replaced"
+"""Holds the last version of each file that was changed on this machine, and then had to make room."""
+
+UPDATE_S = 3600.0
+"""How long to wait while another host that shares this disk updates the copy."""
+
+POLL_S = 0.1
+
+Download = Callable[[Sequence[m.ProjectFile], Path], Path]
+"""Fetches files into a scratch folder, and returns the folder below it that has them at their paths."""
+
+
+def update(parent: Path, name: str, digest: str, files: Sequence[m.ProjectFile], download: Download) -> Path:
+    """Return a folder in `parent` with these files. It stays locked until this process, or its `exec`, ends.
+
+    Args:
+        digest: Identifies the offer. A copy that has been updated to it is used as it is.
+
+    Raises:
+        SaveError: The files cannot be written.
+    """
+    try:
+        for number in itertools.count(1):
+            folder = parent / (name if number == 1 else f"{name}-{number}")
+            lock = os.open(parent / f".{folder.name}.lock", os.O_RDWR | os.O_CREAT, 0o666)
+            if _lock(lock, fcntl.LOCK_EX) and _is_available(folder) and _digest_of(folder) != digest:
+                _replace_files(folder, digest, files, download)
+            _wait_for_shared_lock(lock, folder)
+            if _is_available(folder) and _digest_of(folder) == digest:
+                os.set_inheritable(lock, True)
+                break
+            os.close(lock)
+    except OSError as error:
+        what = f"cannot write the project to {parent}: {error.strerror or error}"
+        raise SaveError(what, "free disk space there, or name another folder with --remote-folder PATH") from None
+    return folder
+
+
+def is_intact(folder: Path, path: str, listed: m.ProjectFile) -> bool:
+    """Return whether the file at `path` in `folder` has the listed contents."""
+    with contextlib.suppress(OSError), open_inside(folder, path) as file:
+        return has_contents(file, listed)
+    return False
+
+
+def _lock(descriptor: int, kind: int) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:  # This file system has no locks.
+        pass
+    return True
+
+
+def _wait_for_shared_lock(descriptor: int, folder: Path) -> None:
+    deadline_s = time.monotonic() + UPDATE_S
+    while not _lock(descriptor, fcntl.LOCK_SH):
+        if time.monotonic() > deadline_s:
+            raise TimedOut(f"another process has been updating {folder} for {UPDATE_S:g} s", "end that process")
+        time.sleep(POLL_S)
+
+
+def _is_available(folder: Path) -> bool:
+    """Return False for a folder that paceline has not made for this user, such as their own checkout."""
+    if not os.path.lexists(folder):
+        return True
+    is_own = folder.lstat().st_uid == os.geteuid() and folder.is_dir() and not folder.is_symlink()
+    return is_own and ((folder / RECORD).is_file() or not any(folder.iterdir()))
+
+
+def _digest_of(folder: Path) -> str:
+    with contextlib.suppress(FileNotFoundError):
+        return (folder / rules.FETCHED_MARK).read_text("ascii", errors="replace")
+    return ""
+
+
+def _replace_files(folder: Path, digest: str, files: Sequence[m.ProjectFile], download: Download) -> None:
+    missing = [file for file in files if not is_intact(folder, file.path, file)]
+    offered = {file.path for file in files}
+    # Nothing in the copy changes until all files have arrived.
+    with tempfile.TemporaryDirectory(prefix=f".{folder.name}-", dir=folder.parent) as scratch:
+        arrived = download(missing, Path(scratch))
+        folder.mkdir(exist_ok=True)
+        (folder / RECORD).touch()
+        (folder / rules.FETCHED_MARK).write_text("")
+        outdated = {file.path for file in missing}
+        for file in _recorded(folder):
+            if (file.path in outdated or file.path not in offered) and is_intact(folder, file.path, file):
+                _remove(folder, file.path)
+        displaced = [path for file in missing if (path := _make_room(folder, file.path))]
+        for file in missing:
+            (folder / file.path).parent.mkdir(parents=True, exist_ok=True)
+            (arrived / file.path).rename(folder / file.path)
+    for file in files:
+        if file.is_executable:
+            make_executable(folder / file.path)
+    (folder / RECORD).write_bytes(msgspec.json.encode(files))
+    (folder / rules.FETCHED_MARK).write_text(digest)
+    if displaced:
+        notice(f"kept this machine's own version of {rules.shortened(displaced, 5)} in {folder / REPLACED}")
+    if missing:
+        notice(f"received {rules.count_and_size(missing)}")
+
+
+def make_executable(path: Path) -> None:
+    """Let those who may read a file execute it."""
+    mode = path.stat().st_mode
+    path.chmod(mode | (mode & 0o444) >> 2)
+
+
+def _recorded(folder: Path) -> list[m.ProjectFile]:
+    with contextlib.suppress(msgspec.DecodeError):
+        listed = msgspec.json.decode((folder / RECORD).read_bytes(), type=list[m.ProjectFile])
+        return [file for file in listed if not rules.path_problem(file.path)]
+    return []
+
+
+def _remove(folder: Path, path: str) -> None:
+    """Remove a file, and the folders that this leaves empty."""
+    (folder / path).unlink()
+    with contextlib.suppress(OSError):
+        for parent in Path(path).parents[:-1]:
+            (folder / parent).rmdir()
+
+
+def _make_room(folder: Path, path: str) -> str:
+    """Move away what is at `path`, or a file or link in place of one of its folders. Return its path, if any."""
+    for each in (*reversed(Path(path).parents[:-1]), Path(path)):
+        is_folder = (folder / each).is_dir() and not (folder / each).is_symlink()
+        if os.path.lexists(folder / each) and (str(each) == path or not is_folder):
+            kept = folder / REPLACED / each
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            (folder / each).replace(kept)
+            return str(each)
+    return ""

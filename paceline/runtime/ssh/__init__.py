@@ -1,0 +1,19 @@
+"""`paceline run --hosts`: start the other machines over the system's `ssh`. Nothing here imports PyTorch.
+
+Each host gets one ssh session, which carries everything on its standard input and output. So sshd need not allow
+forwarding. At the far end, an *agent* listens on loopback and runs `paceline join --fetch`, which takes that port for
+the run's. The agent outlasts a dropped session, and the next session attaches to it.
+
+On the first machine, read in this order:
+
+- `counting.py` derives the job's size from the hosts.
+- `remote_hosts.py` is what a launcher uses.
+- `login.py` starts `ssh`, and sends it the shell script of `find_python.py`.
+- `failures.py` turns what a failed login has printed into a cause and a fix.
+- `host_driver.py` serves one host for the life of the run, and dials it again.
+
+Both ends share `messages.py`, and `tunnel.py`, which carries many connections over one session.
+
+On a host, `session.py` is what a login starts. It becomes the agent of `agent.py`, or attaches to the running one.
+`join_process.py` is the agent's `paceline join`.
+"""

@@ -1,0 +1,103 @@
+"""What the first machine and a host say to each other.
+
+A session begins with lines of text: the host's *reports*, and then the first machine's `Attach`. After that it is a
+`Tunnel`, which carries the messages of `Control`.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+REPORT = "paceline-ssh-report "
+"""Precedes the JSON of a report. Any other output comes from the login shell's start-up files."""
+
+
+class Found(msgspec.Struct, tag=True):
+    """A Python on the host that cannot serve the run. `version` is that of its paceline, or empty if it has none."""
+
+    python: str
+    version: str = ""
+    is_too_old: bool = False
+    error: str = ""
+    """Why its paceline cannot be imported."""
+
+
+class NotFound(msgspec.Struct, tag=True):
+    """No Python on the host has this version of paceline."""
+
+
+class Failed(msgspec.Struct, tag=True):
+    """The host cannot take part, for example because its disk is full."""
+
+    error: str
+    what: str
+    fix: str
+
+
+class Ready(msgspec.Struct, tag=True):
+    """The host waits for `Attach`."""
+
+    python: str
+    folder: str
+
+
+Report = Found | NotFound | Failed | Ready
+
+
+class Attach(msgspec.Struct):
+    """Starts the agent, or gives the running one a new session.
+
+    Attributes:
+        place: Identifies the run and the host, also after a resume.
+        launch: Identifies this `paceline run`. An agent with the same place and another launch is left over.
+        invitation: Has the addresses at which the run may be reached directly, and the token.
+        command: What the host runs.
+        fetches: Whether the project is sent. Otherwise it is in the host's folder already.
+        silence_s: A session that is silent for so long has dropped.
+        output_bytes: How much of the join's output the first machine has.
+    """
+
+    place: str
+    launch: str
+    invitation: str
+    command: list[str]
+    fetches: bool
+    reconnect_s: float
+    silence_s: float
+    output_bytes: int = 0
+
+
+class Join(msgspec.Struct, tag=True):
+    """Tells the agent to start `paceline join`, unless it is running."""
+
+
+class End(msgspec.Struct, tag=True):
+    """Tells the agent to end its join and to exit."""
+
+
+class Output(msgspec.Struct, tag=True):
+    """More of what the join has printed, from `position` on."""
+
+    position: int
+    data: bytes
+
+
+class JoinState(msgspec.Struct, tag=True, frozen=True):
+    """The agent sends this to each new session, and whenever it changes. All earlier output precedes it.
+
+    Attributes:
+        starts: How often this agent has started a join.
+        has_joined: Whether the latest join's program has reached paceline.
+        exit_code: How that join has ended. It is negative for a signal.
+    """
+
+    starts: int = 0
+    has_joined: bool = False
+    exit_code: int | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self.starts > 0 and self.exit_code is None
+
+
+Control = Join | End | Output | JoinState

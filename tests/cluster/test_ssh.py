@@ -1,0 +1,321 @@
+"""`paceline run --hosts` against a real sshd, whose port is the only open one on either host."""
+
+import contextlib
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+import torch
+
+from paceline import __version__
+from paceline.comm.emulation import namespaces
+from paceline.runtime.cluster.invitation import Invitation
+from tests.support import ssh_server
+from tests.support.models import wait_for
+from tests.support.processes import descendants, signal_all
+from tests.support.ssh_server import ALIAS, PORT, SshServer
+from tests.support.terminals import Terminal, execute
+
+PROGRAM = """
+import os, pathlib, sys, time, torch, paceline
+
+gates = pathlib.Path(os.environ["GATES"])
+where = "there" if "SSH_CONNECTION" in os.environ else "here"
+(gates / f"arguments-{where}").write_text(repr(sys.argv[1:]))
+with open(gates / f"starts-{where}", "a") as file:
+    print(os.getpid(), file=file)
+if where == "there" and "fail" in sys.argv:
+    raise KeyError("only there")
+
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+rows = torch.utils.data.TensorDataset(torch.randn(96, 8), torch.randn(96, 1))
+loader = torch.utils.data.DataLoader(rows, batch_size=4 if "half" in sys.argv else 8)
+if "PACELINE_PROGRAM" in os.environ:
+    model, optimizer, loader = paceline.join().prepare(model, optimizer, loader)
+for step, (inputs, targets) in enumerate(loader):
+    if step == 4 and (gates / "hold").exists():
+        (gates / f"held-{where}").touch()
+        while (gates / "hold").exists():
+            time.sleep(0.02)
+    optimizer.zero_grad()
+    torch.nn.functional.mse_loss(model(inputs), targets).backward()
+    optimizer.step()
+torch.save(dict(model.state_dict()), "weights.pt")
+"""
+
+RANKS = """
+import os, pathlib, time, torch, torch.distributed as dist
+
+gates = pathlib.Path(os.environ["GATES"])
+(gates / f"rank-{os.environ['RANK']}").touch()
+while (gates / "hold").exists():
+    time.sleep(0.02)
+dist.init_process_group("gloo")
+total = torch.full([3_000_000], 1.0 + dist.get_rank())
+dist.all_reduce(total)
+pathlib.Path("total").write_text(str(total.unique().tolist()))
+"""
+
+RUN_PORT = 7000
+TWO_HALVES = "--shares 1,1 --machines 2"
+
+
+class Lab(contextlib.ExitStack):
+    """This machine has the `project`. The sessions of the `server` cannot see it, and have a `full` disk."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.project, self.gates, self.full = (folder / name for name in ("project", "gates", "full"))
+        for each in (self.project, self.gates, self.full):
+            each.mkdir()
+        (self.project / "train.py").write_text(PROGRAM)
+        (self.project / "ranks.py").write_text(RANKS)
+        self.here, self.there = self.enter_context(namespaces.star(2, 1e9))
+        ssh_server.admit_only(self.here, RUN_PORT)  # Only the test of the direct link listens there.
+        ssh_server.admit_only(self.there, PORT)
+        mounts = {self.project: "4k", self.full: "16k"}
+        server = SshServer(self.there, namespaces.address(1), {"GATES": str(self.gates)}, mounts)
+        self.server = self.enter_context(server)
+
+    def start(self, words, prefix=""):
+        path = os.pathsep.join([sysconfig.get_path("scripts"), self.server.path])
+        with namespaces.inside(self.here):
+            return self.enter_context(
+                Terminal(self.project, f"{prefix} paceline {words}", PATH=path, GATES=str(self.gates))
+            )
+
+    def start_held(self, words):
+        """Start a run, and wait until it is in the middle of training."""
+        (self.gates / "hold").touch()
+        run = self.start(words)
+        run.wait_for((self.gates / "held-here").exists)
+        return run
+
+    def release(self):
+        (self.gates / "hold").unlink()
+
+    def execute(self, namespace, *command):
+        with namespaces.inside(namespace):
+            return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+
+    def remote(self, text):
+        """Return the ids of the remote processes with this text in their command line."""
+        return [pid for pid, line in self.server.processes().items() if text in line]
+
+    def starts(self, where):
+        return len((self.gates / f"starts-{where}").read_text().split())
+
+    def assert_nothing_is_left(self):
+        wait_for(lambda: not self.server.processes())  # `reconnect_s` is longer than this wait.
+
+    def assert_weights(self, expected):
+        torch.testing.assert_close(torch.load(self.project / "weights.pt"), expected, rtol=0, atol=1e-6)
+
+
+@pytest.fixture
+def lab(tmp_path):
+    if reason := ssh_server.why_unavailable():
+        pytest.skip(reason)
+    with Lab(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def plain_weights(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "train.py").write_text(PROGRAM)
+    execute(folder, "python train.py", GATES=str(folder))
+    return torch.load(folder / "weights.pt")
+
+
+def test_one_command_gives_the_plain_weights_and_keeps_odd_names_as_text(lab, plain_weights):
+    (lab.server.home / ".bashrc").write_text("echo Welcome; printf 'no newline'; echo noise >&2\n")
+    odd = "-a b'c\"d $(touch made) `touch made` %h;\\"
+    (lab.server.home / odd).symlink_to(sys.prefix)
+    arguments = [odd, "--", "-x", "$HOME", "*", ""]
+    flags = [
+        f"--remote-folder=~/{odd} folder",
+        f"--remote-python=~/{odd}",
+        f"--hosts=root@{namespaces.address(1)}:{PORT}",
+    ]
+    lab.start(
+        f"run {shlex.join(flags)} {TWO_HALVES} -- {sys.executable} train.py {shlex.join(arguments)}"
+    ).expect_exit()
+
+    lab.assert_weights(plain_weights)
+    lab.assert_nothing_is_left()
+    assert (lab.gates / "arguments-there").read_text() == repr(arguments)
+    assert (lab.server.home / f"{odd} folder" / "project" / "train.py").read_text() == PROGRAM
+    assert not list(lab.server.folder.glob("home/**/made"))
+    assert (lab.starts("here"), lab.starts("there")) == (1, 1)
+
+
+def test_ctrl_c_saves_and_a_resume_sends_only_the_edited_file(lab, plain_weights):
+    run = lab.start_held(f"run --hosts {ALIAS} --name r --machines 2 --pipeline 2 -- python train.py")
+    token = str(Invitation.read((lab.project / "runs/r/invitation").read_text())).rpartition("/")[2]
+    for pid in [*descendants(run.process.pid), *lab.server.processes()]:
+        with contextlib.suppress(OSError):
+            assert token not in Path(f"/proc/{pid}/cmdline").read_text()
+    run.process.send_signal(signal.SIGINT)
+    run.wait_for(lambda: "saving" in run.output)
+    lab.release()
+    assert "received 2 files" in run.expect_exit(130)
+    lab.assert_nothing_is_left()
+    (remote_folder,) = lab.server.home.glob("paceline-projects/*")
+    assert list(remote_folder.glob("runs/.stages/*/*/*"))  # A machine that could write to the run folder has none.
+
+    (remote_folder / "project" / "output.txt").touch()
+    (lab.project / "ranks.py").write_text("edited = True\n")
+    output = lab.start("run --resume runs/r").expect_exit()
+    assert "received 1 file, 14 B" in output
+    assert "downloading" not in (lab.project / f"runs/r/log/host-{ALIAS}.log").read_text()
+    assert [path.name for path in remote_folder.glob("project*")] == ["project"]
+    assert (remote_folder / "project" / "output.txt").exists()
+    lab.assert_weights(plain_weights)
+    lab.assert_nothing_is_left()
+
+
+def test_a_resume_continues_without_an_unreachable_host(lab, plain_weights):
+    run = lab.start_held(f"run --hosts {ALIAS} --name r -- python train.py")
+    run.process.send_signal(signal.SIGINT)
+    run.wait_for(lambda: "saving" in run.output)
+    lab.release()
+    run.expect_exit(130)
+    lab.execute(lab.there, "nft", f"insert rule inet wall input tcp dport {PORT} reject with tcp reset")
+    assert "`paceline run --resume runs/r --no-hosts`" in lab.start("run --resume runs/r").expect_exit(7)
+    lab.start("run --resume runs/r --no-hosts").expect_exit()
+    lab.assert_weights(plain_weights)
+
+
+def test_a_host_that_cannot_take_part_is_explained_before_the_program_starts(lab):
+    empty, older = lab.gates / "empty", lab.gates / "older"
+    for environment in (empty, older):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True, timeout=60)
+    (next(older.glob("lib/*/site-packages")) / "paceline.py").write_text('__version__ = "0.0.1"\n')
+    install = f"-m pip install ./paceline-{__version__}-py3-none-any.whl"
+    cases = [
+        ("--hosts wrong-key", 7, "log in to wrong-key: it has accepted no key", "ssh-copy-id wrong-key"),
+        (f"--hosts {ALIAS},stranger", 7, "log in to stranger: ssh does not know its host key", "`ssh stranger` once"),
+        (f"--hosts {ALIAS} --remote-python {empty}", 2, f"{ALIAS} has no paceline in {empty}", install),
+        (f"--hosts {ALIAS} --remote-python {older}", 2, f"{ALIAS} has paceline 0.0.1", install),
+        (f"--hosts {ALIAS} --remote-python /nowhere", 2, "no Python 3.11 or newer at '/nowhere'", "--remote-python"),
+        (f"--hosts {ALIAS} --remote-folder {lab.full}", 8, "No space left on device", "free disk space there"),
+    ]
+    known = (lab.server.folder / "known").read_text()
+    for flags, code, cause, fix in cases:
+        what, _, advice = lab.start(f"run {flags} -- python train.py").expect_exit(code).partition("fix:")
+        assert cause in what
+        assert fix in advice
+    assert (lab.server.folder / "known").read_text() == known
+    assert not (lab.project / "runs").exists()
+    lab.assert_nothing_is_left()
+
+
+def test_a_remote_error_at_the_start_ends_the_run_and_is_shown_with_its_host(lab):
+    output = lab.start(f"run --hosts {ALIAS} --name r -- python train.py fail").expect_exit(1)
+    assert f"error: on {ALIAS}: " in output
+    assert "KeyError: 'only there'" in output
+    assert "Traceback" in (lab.project / f"runs/r/log/host-{ALIAS}.log").read_text()
+    lab.assert_nothing_is_left()
+
+
+def test_training_continues_in_the_same_process_after_a_reset_and_after_a_silent_link(lab, plain_weights):
+    run = lab.start_held(f"run --hosts {ALIAS} {TWO_HALVES} --lease-s 4 -- python train.py")
+    signal_all(lab.remote("sshd: "), signal.SIGKILL)
+    run.wait_for(lambda: f"reconnected to {ALIAS}" in run.output)
+
+    lab.execute(
+        lab.there, "nft", "table inet cut { chain input { type filter hook input priority -1; iif eth0 drop; }; }"
+    )
+    lab.release()
+    run.wait_for(lambda: run.output.count("has dropped") >= 2)
+    lab.execute(lab.there, "nft", "delete table inet cut")
+    run.expect_exit()
+    lab.assert_weights(plain_weights)
+    assert lab.starts("there") == 1
+    wait_for(lambda: not lab.remote("python"))  # The sshd of the cut session waits for its own timeout.
+
+
+def test_a_killed_join_is_started_again_and_nothing_outlives_a_killed_run(lab):
+    run = lab.start_held(f"run --hosts {ALIAS} --reconnect-s 8 -- python train.py")
+    signal_all(lab.remote("paceline.cli join"), signal.SIGKILL)
+    run.wait_for(lambda: lab.starts("there") == 2)
+    assert run.output.count(f"on {ALIAS}: `paceline join` was killed; starting it again") == 1
+
+    local = descendants(run.process.pid)
+    run.process.kill()
+    lab.assert_nothing_is_left()
+    signal_all([pid for pid in local if Path(f"/proc/{pid}").exists()], signal.SIGKILL)
+
+
+def test_workers_train_in_the_background_over_a_direct_link_where_one_is_open(lab, plain_weights):
+    (lab.gates / "hold").touch()
+    words = f"run --hosts {ALIAS} --when bsp --listen 0.0.0.0:{RUN_PORT} --name r --detach -- python train.py half"
+    assert "2 workers" in lab.start(words).expect_exit()
+    try:
+        wait_for((lab.gates / "held-there").exists)
+        assert lab.execute(lab.there, "ss", "-Htn", f"dport = :{RUN_PORT}")
+    finally:
+        lab.release()
+    wait_for(lambda: not lab.execute(lab.here, "ss", "-Hltn", f"sport = :{RUN_PORT}"))
+    lab.assert_nothing_is_left()
+    lab.assert_weights(plain_weights)
+
+
+def test_workers_need_no_open_port(lab, plain_weights):
+    lab.start(f"run --hosts {ALIAS} --workers 2 --servers 2 -- python train.py half").expect_exit()
+    lab.assert_weights(plain_weights)
+    lab.assert_nothing_is_left()
+
+
+def test_ddp_sums_over_ssh_and_a_rank_that_has_not_connected_ends_with_its_agent(lab):
+    (lab.gates / "hold").touch()
+    run = lab.start(f"run --hosts {ALIAS} --ddp --max-restarts 1 -- python ranks.py")
+    run.wait_for((lab.gates / "rank-1").exists)
+    (rank,) = [pid for pid in lab.remote("ranks.py") if pid not in lab.remote("paceline.cli join")]
+    signal_all(lab.remote("paceline.runtime.ssh.session"), signal.SIGKILL)
+    run.wait_for(lambda: rank not in lab.server.processes())
+    run.wait_for(lambda: "all ranks start again" in run.output)
+    lab.release()
+    run.expect_exit()
+    totals = [lab.project / "total", *lab.server.home.glob("paceline-projects/*/project/total")]
+    assert [path.read_text() for path in totals] == ["[3.0]"] * 2
+    lab.assert_nothing_is_left()
+
+
+def test_ssh_may_ask_in_a_terminal_and_outlasts_ctrl_c_there(lab):
+    (lab.gates / "hold").touch()
+    keyboard, terminal = os.openpty()
+    os.set_blocking(keyboard, False)
+    screen = bytearray()
+
+    def shows(text):
+        with contextlib.suppress(OSError):
+            screen.extend(os.read(keyboard, 1 << 16))
+        return text.encode() in screen
+
+    attached = f'exec "$@" <>{os.ttyname(terminal)} >&0 2>&0'  # It becomes the controlling terminal.
+    words = f"run --hosts stranger {TWO_HALVES} -- python train.py"
+    try:
+        run = lab.start(words, prefix=shlex.join(["setsid", "sh", "-c", attached, "sh"]))
+        run.wait_for(lambda: shows("continue connecting"))
+        os.write(keyboard, b"yes\n")
+        run.wait_for(lambda: shows("") and (lab.gates / "held-here").exists())
+        os.write(keyboard, b"\x03")
+        run.wait_for(lambda: shows("saving a checkpoint"))
+        lab.release()
+        wait_for(lambda: shows("continue from the last checkpoint"))
+        run.expect_exit(130)
+        assert not shows("has dropped")
+    finally:
+        print(screen.decode(errors="replace"))
+        os.close(keyboard)
+        os.close(terminal)
+    lab.assert_nothing_is_left()
