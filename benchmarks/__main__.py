@@ -21,6 +21,7 @@ BENCHMARKS = {
     "paced": "paced.comparison",
     "paced_compressed": "paced.comparison",
     "paced_ddp": "paced.comparison",
+    "paced_ssh": "paced.comparison",
     "compressed_loss": "compressed_loss.comparison",
     "whole_lora": "pooled.whole_jobs",
     "whole_full": "pooled.whole_jobs",

@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.harness import interleave
 from benchmarks.paced.comparison import compare
 from benchmarks.paced.jobs import SCENARIOS, Scenario
-from benchmarks.paced.runs import CARRIED, DDP_SIDES, SIDES, Measurement, final_sum, measure
+from benchmarks.paced.runs import CARRIED, DDP_SIDES, PACELINE_SIDES, SIDES, Measurement, final_sum, measure
 
 
 def parse_options() -> argparse.Namespace:
@@ -35,7 +35,7 @@ def run_and_print(options: argparse.Namespace, scenario: Scenario, side: str) ->
     buckets = f", buckets of {scenario.bucket_mb_of(side)} MB" if side in (*DDP_SIDES, CARRIED) else ""
     print(SIDES[side] + buckets, flush=True)
     run = measure(options.scenario, scenario, side, options.flags, options.keep)
-    if side in ("paceline", CARRIED):
+    if side in PACELINE_SIDES:
         for line in run.output.splitlines():
             print(f"  | {line}")
         print(f"  ways: {', then '.join(run.ways) or 'as given'}")

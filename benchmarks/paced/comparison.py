@@ -8,11 +8,14 @@ from collections.abc import Iterator
 
 from benchmarks.harness import interleave, row
 from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_RANK, POWERSGD_WARMUP_STEPS, SCENARIOS, Scenario
-from benchmarks.paced.runs import CARRIED, SIDES, Measurement, final_sum, measure, printed_speedup
+from benchmarks.paced.runs import CARRIED, SIDES, SSH, Measurement, final_sum, measure, printed_speedup
 from benchmarks.report import Row
 
 CARRIED_TARGETS = {"litgpt_8b_lora": 0.95, "diffusers_flux1_qlora_100mbit": 1.7}
 """By scenario, the least speed of the steps under `--ddp`, as a multiple of DDP's on Gloo."""
+SSH_SCENARIOS = ("unsloth_8b_alpaca", "diffusers_flux1_qlora_100mbit")
+SSH_TARGET = 0.9
+"""The least speed of the steps through ssh, as a multiple of their speed on a direct link."""
 OUTSIDE_STEPS_TARGET = 1.4
 SPEEDUP_TOLERANCE = 0.1
 RESULT_TOLERANCE = {"float32": 0.001, "bfloat16": 0.02}
@@ -57,6 +60,26 @@ def paced_ddp(long: bool = False) -> Iterator[Row]:
                 higher_is_better=True,
                 cases=(SIDES[side], SIDES[CARRIED]),
             )
+
+
+def paced_ssh(long: bool = False) -> Iterator[Row]:
+    """Two jobs at 100 Mbit/s: `paceline run --hosts` through a real sshd, against `paceline join` on a direct link.
+
+    The first job's sum is exact, and the second has `--codec auto`. It takes about 20 minutes.
+    """
+    for name in SSH_SCENARIOS:
+        scenario = SCENARIOS[name]
+        cases = {side: functools.partial(measure, name, scenario, side) for side in ("paceline", SSH)}
+        runs = interleave(cases, 5 if long else 3)
+        facts = _job_facts(scenario._replace(baseline_steps=None))
+        yield row(
+            f"`{name}`, a step: direct link / {SIDES[SSH]}",
+            ([run.steady_step_s for run in runs["paceline"]], [run.steady_step_s for run in runs[SSH]]),
+            SSH_TARGET,
+            how="; ".join([*facts, *(_sum_facts(runs[SSH]) if scenario.compressed else [])]),
+            higher_is_better=True,
+            cases=("direct link", SIDES[SSH]),
+        )
 
 
 def _run_scenarios(long: bool, compressed: bool) -> Iterator[Row]:

@@ -10,6 +10,7 @@ import os
 import re
 import signal
 import statistics
+import sysconfig
 import tempfile
 import time
 from pathlib import Path
@@ -19,13 +20,17 @@ from benchmarks.harness import Unavailable
 from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_WARMUP_STEPS, Scenario
 from benchmarks.pooled.runs import ENVIRONMENT, KEEP_FREED_MEMORY, LIMIT_S, LONG_BURST_S, ROOT, CommandFailed
 from paceline.comm.emulation import namespaces
+from tests.support import ssh_server
 from tests.support.raw_events import stream
 from tests.support.terminals import Terminal
 
 DDP_SIDES = {"ddp": "DDP", "bf16": "DDP with the bf16 hook", "powersgd": "DDP with PowerSGD"}
 CARRIED = "carried"
 """The side on which `paceline run --ddp` runs DDP's program."""
-SIDES = {"plain": "one process", **DDP_SIDES, "paceline": "paceline", CARRIED: "`--ddp`"}
+SSH = "ssh"
+"""The side on which `paceline run --hosts` starts the second machine, and only sshd's port is open."""
+SIDES = {"plain": "one process", **DDP_SIDES, "paceline": "paceline", CARRIED: "`--ddp`", SSH: "`--hosts`"}
+PACELINE_SIDES = ("paceline", CARRIED, SSH)
 MACHINES = 2
 PORT = 7000
 RUN_FOLDER = "machine-0/runs/paced"
@@ -99,7 +104,7 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
         Unavailable: This host cannot create network namespaces, or DDP cannot divide the job.
         CommandFailed: A command failed or timed out.
     """
-    if reason := namespaces.why_unavailable():
+    if reason := ssh_server.why_unavailable() if side == SSH else namespaces.why_unavailable():
         raise Unavailable(reason)
     program = _program(name, scenario, side)
     with contextlib.ExitStack() as stack:
@@ -110,28 +115,41 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
         hosts = stack.enter_context(namespaces.star(MACHINES, scenario.link.bits_per_s, delays_s, LONG_BURST_S))
         stack.enter_context(contextlib.redirect_stderr(io.StringIO()))  # A terminal repeats its output as it closes.
 
+        def variables_of(machine: int) -> dict[str, str]:
+            variables = ENVIRONMENT | KEEP_FREED_MEMORY
+            variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
+            variables["GPU_SPEED"] = str(scenario.second_speed if machine else 1.0)
+            variables["STEP_REPORT"] = str(folder / f"machine-{machine}.json")
+            return variables
+
         def start(machine: int, command: str, **variables: str) -> Terminal:
             home = folder / f"machine-{machine}"
             home.mkdir()
-            variables |= ENVIRONMENT | KEEP_FREED_MEMORY
-            variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
-            variables["GPU_SPEED"] = str(scenario.second_speed if machine else 1.0)
-            variables["STEP_REPORT"] = str(home.with_suffix(".json"))
             with namespaces.inside(hosts[machine]):
-                terminal = stack.enter_context(Terminal(home, command, **variables))
+                terminal = stack.enter_context(Terminal(home, command, **variables | variables_of(machine)))
             stack.callback(lambda: home.with_suffix(".log").write_text(terminal.output))
             return terminal
+
+        if side == SSH:
+            ssh_server.admit_only(hosts[0])
+            ssh_server.admit_only(hosts[1], ssh_server.PORT)
+            server = stack.enter_context(ssh_server.SshServer(hosts[1], namespaces.address(1), variables_of(1)))
+        if scenario.compressed and "--codec" not in flags:
+            flags += " --codec auto"
+        flags = f"--threads 1 --name paced {flags}"
 
         began_s = time.monotonic()
         if side == "plain":
             terminals = [start(0, program)]
         elif side in DDP_SIDES:
             terminals = [start(rank, program, **_ddp_variables(rank)) for rank in range(MACHINES)]
+        elif side == SSH:
+            path = os.pathsep.join([sysconfig.get_path("scripts"), server.path])
+            settings = f"--machines {MACHINES} --hosts {ssh_server.ALIAS}"
+            terminals = [start(0, f"python -m paceline run {settings} {flags} -- {program}", PATH=path)]
         else:
             way = f"--ddp --workers {MACHINES}" if side == CARRIED else f"--machines {MACHINES}"
-            settings = f"{way} --threads 1 --name paced --listen {namespaces.address(0)}:{PORT}"
-            if scenario.compressed and "--codec" not in flags:
-                settings += " --codec auto"
+            settings = f"{way} --listen {namespaces.address(0)}:{PORT}"
             invitation = folder / RUN_FOLDER / "invitation"
             leader = start(0, f"python -m paceline run {settings} {flags} -- {program}")
             leader.wait_for(invitation.exists)
@@ -163,7 +181,7 @@ def _program(name: str, scenario: Scenario, side: str) -> str:
             rows //= MACHINES
         else:
             raise Unavailable(f"DDP cannot divide {passes} passes of {rows} rows among {MACHINES} machines.")
-    steps = scenario.steps if side in ("paceline", CARRIED) else scenario.common_steps
+    steps = scenario.steps if side in PACELINE_SIDES else scenario.common_steps
     if side == "powersgd":
         steps += POWERSGD_EXACT_STEPS + POWERSGD_WARMUP_STEPS
     hook = f" --ddp-hook {side}" if side in ("bf16", "powersgd") else ""
