@@ -120,7 +120,7 @@ def test_a_copy_that_has_arrived_does_not_stall_while_it_is_completed():
 def test_each_stored_part_of_a_stage_file_counts_as_progress(tmp_path):
     heard, data = [], b"0123456789"
     owner = FolderOwner(tmp_path, 1, lambda call: call())
-    copies = StageCopies(owner, None, heard.append, lambda _: None)
+    copies = StageCopies(owner, None, heard.append)
     for start in 0, 5:
         write = m.WriteFile(f"cuts/0/{STAGE.file}", start, len(data), zlib.crc32(data))
         copies.receive(1, msgspec.msgpack.encode((write, data[start : start + 5])), lambda _: None)

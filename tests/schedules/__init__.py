@@ -3,7 +3,8 @@
 - `scenario`: the job and the faults that a seed stands for.
 - `world`: starts the run, injects the faults, and resumes it until it has finished.
 - `invariants`: what must hold at each checkpoint and at each exit.
-- `launcher`, `server`, `worker`, `machines`, `mirror`: the drivers of each role's state machines.
+- `launcher`, `server`, `worker`, `mirror`: the drivers of each role's state machines.
+- `hub`, `machines`, `leader`, `machine_links`: the same for joined machines that form the only worker.
 - `script`: the training loop, on top of the simulator's worker.
 - `processes`, `folder`: the clock, the links and the disk.
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from paceline.protocol import messages as m
 from paceline.protocol.manifest import Manifest
+from paceline.protocol.membership.elastic import Handover
 from tests.schedules.processes import Process
 
 Example = tuple[int, int]
@@ -58,6 +59,8 @@ class Folder:
         self.committed: dict[int, Manifest] = {}
         self.pending: dict[int, Manifest] = {}
         self.final_weights: Weights | None = None
+        self.handover = Handover()
+        self._aside: dict[int, tuple[Manifest, dict[str, ModelSlice | WorkerState]]] = {}
 
     @property
     def newest(self) -> Manifest | None:
@@ -104,6 +107,17 @@ class Folder:
     def remove(self, number: int) -> None:
         for stored in self.files, self.committed, self.pending:
             stored.pop(number, None)
+
+    def set_aside(self, number: int) -> None:
+        if number in self.pending:
+            self._aside[number] = self.pending[number], self.files[number]
+        self.remove(number)
+
+    def bring_back(self) -> None:
+        """Restore the checkpoints that the handover names, unless there are later ones."""
+        for number in self.handover.set_aside:
+            if number in self._aside and (self.newest is None or self.newest.number < number):
+                self.pending[number], self.files[number] = self._aside.pop(number)
 
     def reopen(self) -> Manifest | None:
         """Delete all that is newer than the newest checkpoint, and return that."""

@@ -8,13 +8,15 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from paceline.errors import Suspended
+from paceline.errors import MachinesChanged, PacelineError, Suspended, TooFewMachines
 from paceline.protocol import messages as m
+from paceline.protocol.lifecycle.supervision import MAX_RESTARTS
 from paceline.protocol.manifest import DataPosition, Manifest
 from tests.schedules.folder import Example, ModelSlice, Weights, WorkerState
-from tests.schedules.scenario import FULL_DISKS, JOINED_SIGNALS, LOSSES
+from tests.schedules.scenario import FULL_DISKS, JOINED_SIGNALS, LOSSES, MACHINE_CHANGES
 
 if TYPE_CHECKING:
+    from tests.schedules.machines import Machine
     from tests.schedules.worker import Worker
     from tests.schedules.world import World
 
@@ -43,6 +45,8 @@ class Invariants:
         self.saved_weights: dict[int, Weights] = {}
         self.updates_before_fault = 0
         self._announced = -1
+        self._newest_saved = -1
+        """The newest checkpoint that no later training has replaced."""
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -55,6 +59,7 @@ class Invariants:
         is_last_resort = self.job.sends_reports or {"hang", *LOSSES} & set(self.world.struck)
         assert states or is_last_resort, "a checkpoint lacks the state of workers that were all healthy"
         self.world.reach("saved" if states else "saved by the servers alone")
+        self._newest_saved = manifest.number
         self.check_model(manifest)
         self._check_examples("a checkpoint", chain(*weights, self._remaining(manifest.data)), states)
         for state in states if self.job.when.in_step else ():
@@ -103,6 +108,49 @@ class Invariants:
         assert max(counts.values(), default=1) == 1, f"{what} repeats an example: {counts.most_common(1)}"
         assert not (lost := set(self._from(0)) - counts.keys() - gone), f"{what} loses examples: {sorted(lost)}"
 
+    # Machines ---------------------------------------------------------------------------------------------------------
+
+    def on_update(self) -> None:
+        self._newest_saved = -1 if self.folder.newest is None else self.folder.newest.number
+
+    def check_stages(self, resumed: Manifest | None, group: list[Machine]) -> None:
+        """Each stage file of the resumed checkpoint is in the run folder, or on its reader's disk."""
+        for rank, part in self.folder.missing_stages(resumed).items() if resumed is not None else ():
+            reader = group[rank % len(group)]
+            stage = reader.host.disk.get((resumed.number, part.file))
+            assert hash(stage) == part.crc32 or not reader.is_alive, "a group lacks a stage of its checkpoint"
+
+    def check_restart(self, error: PacelineError) -> None:
+        """A range of machines repeats no step that its leader could save, and loses no checkpoint while it waits."""
+        primary, struck, newest = self.world.launcher.primary, set(self.world.struck), self.folder.newest
+        if not self.job.has_elastic_machines or not struck <= {*MACHINE_CHANGES}:
+            return
+        if isinstance(error, TooFewMachines):
+            self.world.reach("too few")
+            assert (newest.number if newest else -1) >= self._newest_saved, "a checkpoint is lost while the run waits"
+            for rank, part in self.folder.missing_stages(newest).items() if newest else ():
+                hosts = self.world.fleet.hosts
+                is_held = any(hash(host.disk.get((newest.number, part.file))) == part.crc32 for host in hosts)
+                assert is_held or any(host.has_lost_disk for host in hosts), f"stage {rank} is lost while waiting"
+        if not primary.steps:
+            return
+        repeated = len(primary.updates) - (newest.versions[0] if newest else 0)
+        hit = [seat.machine.was_hit for seat in primary.group]
+        if isinstance(error, MachinesChanged) and not any(hit):
+            self.world.reach("taken in")
+            assert not repeated, f"an arrival repeats updates: {repeated}"
+        is_preempted = any(seat.machine.is_preempted for seat in primary.group)
+        if self.scenario.saves_alone and not (hit[0] or is_preempted or self.scenario.carries):
+            assert not repeated, f"a leader that could save alone repeats finished updates: {repeated}"
+
+    def _check_not_given_up(self, struck: set[str]) -> None:
+        """Machines that come and go end a run only if it has lost several, and too few were never hit."""
+        fleet = self.world.fleet
+        if self.job.has_elastic_machines and struck <= {*MACHINE_CHANGES}:
+            spared = [host for host in fleet.hosts if not (host.is_away or host.was_hit)]
+            assert len(spared) < fleet.needed, f"the run gives up although enough machines remain: {spared}"
+            assert len(self.world.struck) > MAX_RESTARTS, f"the run gives up early: {self.world.launcher.error}"
+
     # Exits ------------------------------------------------------------------------------------------------------------
 
     def check_exit(self) -> None:
@@ -112,6 +160,7 @@ class Invariants:
         if launcher.code == 0:
             self._check_finished(struck)
         else:
+            self._check_not_given_up(struck)
             assert struck & CAUSES[launcher.code], f"nothing explains exit code {launcher.code}: {launcher.error}"
         if launcher.code == Suspended.exit_code or any(each.code == Suspended.exit_code for each in self.world.joined):
             assert self.folder.newest is not None, "a process exits with 75, but there is no checkpoint"
@@ -144,6 +193,8 @@ class Invariants:
     def _check_suspended(self) -> None:
         final = self.folder.newest
         is_stalled = {"stall an upload", "freeze a worker"} & set(self.world.struck)
+        owing = [self.world.launcher.primary.group[rank] for rank in self.folder.missing_stages(final)]
+        is_stalled = is_stalled or any(seat.machine.was_hit for seat in owing)  # Its upload has stalled too.
         assert final.number in self.folder.committed or is_stalled, "the final checkpoint is still pending"
         discarded = len(self.world.launcher.primary.updates) - final.versions[0]
         assert discarded <= self.job.workers, f"training went on during the final checkpoint: {discarded} updates"

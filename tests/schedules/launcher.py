@@ -6,12 +6,13 @@ import functools
 import math
 from typing import TYPE_CHECKING
 
-from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, TrainError
+from paceline.errors import Interrupted, PacelineError, ServerLost, StopRequested, TooFewMachines, TrainError
 from paceline.protocol.lifecycle import supervision as sv
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
+from paceline.protocol.membership.elastic import Handover
 from paceline.protocol.membership.leases import Member
 from paceline.runtime.launch.launcher import settings_of
-from tests.schedules.machines import Hub
+from tests.schedules.hub import HubServer
 from tests.schedules.processes import KILLED, Process, RunProcess
 from tests.schedules.server import Primary, Server
 from tests.schedules.worker import LaunchedWorker
@@ -39,7 +40,7 @@ class Launcher(Process):
     def start(self) -> None:
         resumed = self.world.folder.reopen()
         weights = () if resumed is None else self.world.invariants.saved_weights[resumed.number]
-        self.primary = (Hub if self.job.is_pooled else Primary)(self.world, resumed, weights)
+        self.primary = (HubServer if self.job.is_pooled else Primary)(self.world, resumed, weights)
         self.servers = [self.primary, *(Server(self.world, i, self.primary) for i in range(1, self.job.shards))]
         for server in self.servers:
             self._adopt(("server", server.index), server)
@@ -73,11 +74,19 @@ class Launcher(Process):
         if self.children:
             return
         error = self._root_cause()
-        if self.supervision.wants_restart(error) and self.supervision.restart(self._newest_number()):
-            self.world.reach("restart")
-            self.start()
-            return
-        self.error = self.supervision.outcome(error, has_checkpoint=self.world.folder.newest is not None)
+        folder = self.world.folder
+        if self.supervision.wants_restart(error):
+            if isinstance(error, TooFewMachines):
+                folder.bring_back()
+            if self.supervision.restart(self._newest_number(), error):
+                self.world.invariants.check_restart(error)
+                self.world.reach("restart")
+                self.start()
+                return
+        if error is not None:
+            folder.bring_back()
+        folder.handover = Handover()
+        self.error = self.supervision.outcome(error, has_checkpoint=folder.newest is not None)
         self.exit(0 if self.error is None else getattr(self.error, "exit_code", StopRequested.exit_code))
 
     def _newest_number(self) -> int:

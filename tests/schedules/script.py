@@ -172,7 +172,8 @@ class Script(SimWorker):
                 state = WorkerState(order.epoch, self.step, (self, self.incarnation))
         batch = reassigned or (yield from self.protocol.next_batch(order))
         if state is not None and batch is not None and (due := captures.due) is not None:
-            capture = {f"worker-{self.rank}.safetensors": state, **self._replica()}, self._save_stages(due.number)
+            stages = yield from self._save_stages(due.number, order.epoch)
+            capture = {f"worker-{self.rank}.safetensors": state, **self._replica()}, stages
             yield Busy(0, self.scenario.batch_s)
             if captures.offer(due.number, capture):
                 yield Send(m.StateCaptured(due.number))
@@ -181,7 +182,8 @@ class Script(SimWorker):
     def _replica(self) -> Files:
         return {}
 
-    def _save_stages(self, number: int) -> tuple[m.CheckpointFile, ...]:
+    def _save_stages(self, number: int, epoch: int) -> Coroutine[tuple[m.CheckpointFile, ...]]:
+        yield from ()
         return ()
 
 

@@ -119,8 +119,12 @@ class Server(RunProcess):
             for seconds in 0.0, closing.GRACE_S:
                 self.after(seconds, self._exit_if_deserted)
 
+    @property
+    def _is_relaying(self) -> bool:
+        return False
+
     def _exit_if_deserted(self) -> None:
-        if self._closing.may_exit(False, self.clock.now_s):
+        if self._closing.may_exit(self._is_relaying, self.clock.now_s):
             self.end(self.error)
 
 
@@ -234,6 +238,7 @@ class Primary(Server):
                 examples += script.gradients[step]
                 self.steps[script, step] = fields["version"]
             self.updates.append(tuple(examples))
+            self.world.invariants.on_update()
         elif kind in ("join", "leave"):
             self._training ^= {fields["worker"]}
             self.report(Report.TRAINING if self._training else Report.NOT_TRAINING)

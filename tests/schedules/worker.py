@@ -206,6 +206,8 @@ class JoinedWorker(Worker):
     """A `paceline join`. Where the real one would run its script again, this one exits, and the user joins again."""
 
     role = Role.JOINED
+    signalled_machine = -1
+    """The first of its machines that has received SIGTERM, if it has several."""
 
     def __init__(self, world: World, rank: int, incarnation: int) -> None:
         super().__init__(world, f"joined {rank}.{incarnation // INCARNATIONS_PER_PROCESS}")
@@ -239,7 +241,7 @@ class JoinedWorker(Worker):
                 case Action.REQUEST_CHECKPOINT:
                     self.send(m.RequestCheckpoint())
                 case Action.ASK_TO_LEAVE:
-                    self.send(m.Suspend(alone=True))
+                    self.send(m.Suspend(alone=True, machine=self.signalled_machine))
                 case Action.INTERRUPT_SCRIPT:
                     self._interrupt()
                 case Action.EXIT | Action.EXIT_HUNG:

@@ -12,13 +12,13 @@ from typing import Any
 from paceline.errors import NoPlace, TrainError
 from paceline.protocol.lifecycle.state_machine import Event
 from paceline.protocol.membership.admission import Admission
-from tests.schedules.folder import Example, Folder, ModelSlice
+from tests.schedules.folder import Example, Folder
 from tests.schedules.invariants import Invariants
 from tests.schedules.launcher import Launcher
-from tests.schedules.machines import Machines
+from tests.schedules.machines import Fleet, Machine
 from tests.schedules.mirror import SimulatedMirror
 from tests.schedules.processes import KILLED, Clock
-from tests.schedules.scenario import Scenario, draw
+from tests.schedules.scenario import Scenario, draw, draw_range
 from tests.schedules.worker import JoinedWorker, Worker
 
 LIMIT_S = 3000.0
@@ -36,7 +36,7 @@ class World:
         struck: The kinds of the faults that have hit the current command.
         seen: How often each milestone was reached.
         carriers: The script and incarnation that took each example's gradient past the end of its epoch.
-        disks: Each machine's stage files, by checkpoint.
+        fleet: The machines, if they form the run's worker.
     """
 
     def __init__(self, scenario: Scenario, rng: random.Random) -> None:
@@ -49,7 +49,7 @@ class World:
         self.struck: list[str] = []
         self.seen: Counter[str] = Counter()
         self.carriers: dict[Example, tuple[object, int]] = {}
-        self.disks: list[dict[int, ModelSlice]] = [{} for _ in range(job.machines)]
+        self.fleet = Fleet(self)
         self.joined: list[JoinedWorker] = []
         self.mirrors: list[SimulatedMirror] = []
 
@@ -73,6 +73,7 @@ class World:
         assert self.clock.run(lambda: not _alive(leaving), LIMIT_S), "a joined worker outlives the run"
         for worker in self.joined:
             worker.exit(KILLED)
+        self.fleet.end()
 
     @property
     def is_told_to_end(self) -> bool:
@@ -83,18 +84,17 @@ class World:
         """Fill the free places of a served run. One that was told to end must do so without further workers."""
         if not self.is_told_to_end:
             present = [each for each in _alive(self.joined) if each.primary is self.launcher.primary]
-            if len(present) < self.scenario.job.workers and self.launcher.primary.is_alive:
+            if self.scenario.job.is_pooled:
+                self.fleet.start_missing()
+            elif len(present) < self.scenario.job.workers and self.launcher.primary.is_alive:
                 with contextlib.suppress(NoPlace):
-                    self._join()
+                    self.add_joined(JoinedWorker(self, *self.launcher.primary.coordinator.assign_slot()))
             self.launcher.after(self.clock.up_to(30.0), self._keep_joining)
 
-    def _join(self) -> None:
-        primary, is_pooled = self.launcher.primary, self.scenario.job.is_pooled
-        slot = primary.coordinator.assign_slot()
-        if not is_pooled or primary.accepts_disks():
-            self.joined.append((Machines if is_pooled else JoinedWorker)(self, *slot))
-            if self.scenario.has_mirror and not _alive(self.mirrors):
-                self.mirrors.append(SimulatedMirror(self.joined[-1], len(self.mirrors)))
+    def add_joined(self, worker: JoinedWorker) -> None:
+        self.joined.append(worker)
+        if self.scenario.has_mirror and not _alive(self.mirrors):
+            self.mirrors.append(SimulatedMirror(worker, len(self.mirrors)))
 
     # Faults -----------------------------------------------------------------------------------------------------------
 
@@ -108,19 +108,25 @@ class World:
     def _strike(self, kind: str) -> None:
         victims, harm = self._faults()[kind]
         if self.launcher.is_alive and (victims := _alive(victims)):
-            victim = self.rng.choice(victims)
-            self.clock.trace("FAULT", kind, "hits", victim)
-            if not self.struck:
-                self.invariants.updates_before_fault = len(self.launcher.primary.steps)
-            self.struck.append(kind)
-            harm(victim)
+            self.hit(kind, self.rng.choice(victims), harm)
             self.reach("fault")
+
+    def hit(self, kind: str, victim: Any, harm: Callable[[Any], object]) -> None:
+        self.clock.trace("FAULT", kind, "hits", victim)
+        if not self.struck:
+            self.invariants.updates_before_fault = len(self.launcher.primary.steps)
+        self.struck.append(kind)
+        if isinstance(victim, Machine):
+            victim.was_hit = victim.host.was_hit = True
+        harm(victim)
 
     def _faults(self) -> dict[str, tuple[Sequence[Any], Callable[[Any], object]]]:
         """Return the possible victims of each kind of fault, and what it does to one."""
         launcher, joined, is_pooled = self.launcher, self.joined, self.scenario.job.is_pooled
         children = list(launcher.children.values())
         workers = [each for each in (*children, *joined) if isinstance(each, Worker)]
+        machines = self.fleet.machines
+        processes, joined = (machines, machines) if is_pooled else (workers, joined)
         return {
             "ctrl-c": ([launcher], lambda each: each.signal(Event.CTRL_C)),
             "stop": ([launcher], lambda each: each.signal(Event.STOP_COMMAND)),
@@ -129,11 +135,14 @@ class World:
             "sigterm to all": ([launcher], self._terminate_all),
             "ctrl-c to a joined worker": (joined, lambda each: each.call(each.signal, Event.CTRL_C)),
             "sigterm to a joined worker": (joined, lambda each: each.call(each.signal, Event.SIGTERM)),
-            "kill a worker": (workers, lambda each: each.exit(KILLED)),
+            "kill a worker": (processes, lambda each: each.exit(KILLED)),
             "kill a server": (launcher.servers, lambda each: each.exit(KILLED)),
-            "freeze a worker": (workers, lambda each: each.freeze(self.rng.uniform(1.0, 100.0))),
-            "drop a link": ([] if is_pooled else joined, lambda each: each.server_links[0].drop()),
-            "lose a machine's disk": (joined if is_pooled else [], self._lose_disk),
+            "freeze a worker": (processes, lambda each: each.freeze(self.rng.uniform(1.0, 100.0))),
+            "drop a link": (joined, self._drop_link),
+            "lose a machine": (machines, self._lose_machine),
+            "lose a machine's disk": (machines, self._lose_disk),
+            "keep crashing": (machines, self._keep_crashing),
+            "add a machine": ([launcher], lambda _: self.fleet.start_another()),
             "fill the disk": ([launcher], lambda _: self._fill_disk(2 * LIMIT_S)),
             "fill the disk briefly": ([launcher], lambda _: self._fill_disk(self.clock.up_to(60.0))),
             "hang": (workers, self._hang),
@@ -141,21 +150,33 @@ class World:
             "return early": (workers, lambda each: setattr(each, "raises", SystemExit())),
             "refuse checkpoints": (workers, lambda each: setattr(each, "can_capture", False)),
             "stall a mirror": (self.mirrors, lambda each: each.freeze(2 * LIMIT_S)),
-            "stall an upload": (joined if is_pooled else [], self._stall_upload),
+            "stall an upload": (machines, lambda each: setattr(each, "is_stalled", True)),
         }
 
     def _terminate_all(self, launcher: Launcher) -> None:
         for child in launcher.children.values():
             child.after(self.clock.up_to(0.1), launcher.terminate_child, child)
-        for process in launcher, *self.joined:
+        for process in launcher, *(self.fleet.machines or self.joined):
             process.after(self.clock.up_to(0.1), process.signal, Event.SIGTERM)
 
-    def _lose_disk(self, machines: Machines) -> None:
-        self.rng.choice(self.disks).clear()
-        machines.exit(KILLED)
+    def _drop_link(self, joined: JoinedWorker | Machine) -> None:
+        if isinstance(joined, Machine):
+            joined.drop_link(self.rng.uniform(1.0, 50.0))
+        else:
+            joined.server_links[0].drop()
 
-    def _stall_upload(self, machines: Machines) -> None:
-        machines.stalled_rank = self.rng.randrange(len(self.disks))
+    def _lose_machine(self, machine: Machine) -> None:
+        machine.host.is_away = True
+        machine.exit(KILLED)
+
+    def _lose_disk(self, machine: Machine) -> None:
+        machine.host.disk.clear()
+        machine.host.has_lost_disk = True
+        machine.exit(KILLED)
+
+    def _keep_crashing(self, machine: Machine) -> None:
+        machine.host.keeps_crashing = True
+        machine.exit(KILLED)
 
     def _fill_disk(self, seconds: float) -> None:
         self.folder.is_full = True
@@ -177,7 +198,7 @@ def _alive(processes: Sequence[Any]) -> list[Any]:
     return [process for process in processes if process.is_alive]
 
 
-def world_of(seed: int, scenario: Scenario | None = None) -> World:
+def world_of(seed: int, scenario: Scenario | None = None, is_range: bool = False) -> World:
     """Return the schedule of a seed, ready to `play`. The seed also draws the scenario, unless one is given."""
     rng = random.Random(seed)
-    return World(scenario or draw(rng), rng)
+    return World(scenario or (draw_range if is_range else draw)(rng), rng)

@@ -33,10 +33,14 @@ def read_handover(folder: Path) -> Handover:
         return Handover()
 
 
-def write_handover(folder: Path, handover: Handover) -> None:
-    """Store a handover if the disk allows. Without it, a restart only waits for the wrong machines."""
-    with contextlib.suppress(OSError, SaveError), atomic_write(folder / HANDOVER, False) as temporary:
-        temporary.write_bytes(msgspec.json.encode(handover))
+def write_handover(folder: Path, handover: Handover) -> bool:
+    """Store a handover, and return whether the disk has allowed that."""
+    try:
+        with atomic_write(folder / HANDOVER, False) as temporary:
+            temporary.write_bytes(msgspec.json.encode(handover))
+    except (OSError, SaveError):
+        return False
+    return True
 
 
 def forget_handover(folder: Path) -> None:

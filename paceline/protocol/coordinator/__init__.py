@@ -6,6 +6,7 @@
 - `training`: the messages of admitted workers. `updates` carries out the decisions of the policy and the batch
   dispatcher, and `checkpoints` tracks the checkpoints between updates.
 - `completion`: when a written checkpoint counts as saved.
+- `regrouping`: the final checkpoint before a range of machines restarts with another group.
 - `departures`: whether the run continues, waits or ends when a process finishes, fails or times out.
 - `shutdown`: the final save.
 """

@@ -221,6 +221,14 @@ class CheckpointTracker:
         self.last, self.is_due, self.needs_fsync = self.number, True, True
         return True
 
+    def suspend_afresh(self) -> None:
+        """Make a final checkpoint due that no earlier capture, not even one in flight, can become."""
+        if self.is_due:
+            self.number += 1
+        self.captured.clear()
+        self.last = None
+        self.suspend()
+
     def on_captured(self, worker: int, message: m.StateCaptured) -> None:
         if self.is_due and message.number == self.number:
             self.captured[worker] = message.edits

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paceline.errors import MachinesChanged, ServerLost
+from paceline.errors import Interrupted, MachinesChanged, ServerLost, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, broadcast
 from paceline.protocol.coordinator.preemption import Preemption
@@ -31,14 +31,16 @@ class Regrouping:
 
     Attributes:
         is_alone: Whether the group has lost a machine, and its leader was asked to save without it.
+        is_stopping: Whether a signal or the user has asked the run to end.
     """
 
     def __init__(self, run: RunState, preemption: Preemption) -> None:
         self.run = run
         self.is_alone = False
+        self.is_stopping = False
         self._preemption = preemption
         self._change: Change | None = None
-        self._is_stopping = False
+        self._is_preempted = False
         self._asked_s = 0.0
         self._refusal = ""
         """Why the leader does not save alone."""
@@ -66,7 +68,7 @@ class Regrouping:
         if run.training is None or run.phase not in ("running", "saving"):
             return "the run has yet to make an update"
         is_leaving = run.sigterm_on or run.checkpoints.last is not None or not run.training.updates.workers
-        if is_leaving or self._is_stopping or run.training.updates.stopping:
+        if is_leaving or self.is_stopping or run.training.updates.stopping:
             return "the run is about to end or restart"
         if self._failed_s is not None and run.checkpoints.now_s - self._failed_s < RETRY_S:
             return "a checkpoint has failed"
@@ -102,11 +104,10 @@ class Regrouping:
         self._change = change
         self._asked_s = now_s
         self.is_alone = True
-        run.is_regrouping = not self._is_stopping
-        # An earlier checkpoint may wait for the lost machine's file, so nothing must wait for that checkpoint.
+        run.is_regrouping = not self.is_stopping
+        # Any earlier checkpoint or capture may need the lost machine's file, so nothing must wait for those.
         self._preemption.forget_waiting()
-        checkpoints.last = None
-        checkpoints.suspend()
+        checkpoints.suspend_afresh()
         due = m.CheckpointDue(checkpoints.number, last=True, alone=True)
         return broadcast(run.training.updates.workers, due) + run.training.end_turn()
 
@@ -115,8 +116,9 @@ class Regrouping:
         if self.run.phase == "ended":
             return []
         unsaved = f" (machine 0 could not save alone, because {problem})" if problem else ""
-        if self._is_stopping:
-            return self.run.abort("Interrupted", f"{change.cause} while the run was stopping{unsaved}")
+        if self.is_stopping:
+            ending = Interrupted if self._is_preempted else WorkerLost
+            return self.run.abort(ending.__name__, f"{change.cause} while the run was stopping{unsaved}")
         error = ServerLost if change.is_failure else MachinesChanged
         what = change.cause + unsaved + (f", so {change.outcome}" if change.outcome else "")
         return self.run.abort(error.__name__, what, "see that machine's output" if change.is_failure else "")
@@ -125,14 +127,17 @@ class Regrouping:
 
     def on_stop(self) -> list[Action]:
         """Handle a request to end the run, before anything else does."""
-        self._is_stopping = True
+        self.is_stopping = True
         self.run.is_regrouping = False
         return self.cancel_arrival()
 
     def observe(self, message: m.Message) -> list[Action]:
         """Handle a message, before anything else does."""
         match message:
-            case m.Suspend(alone=False) | m.RequestCheckpoint() | m.Interrupted():
+            case m.Suspend(alone=False):
+                self._is_preempted = True
+                return self.on_stop()
+            case m.RequestCheckpoint() | m.Interrupted():
                 return self.on_stop()
             case m.CannotSaveAlone(number, reason) if self.is_alone and number == self.run.checkpoints.last:
                 return self._on_refused(reason)
@@ -155,7 +160,7 @@ class Regrouping:
         if problem and self.is_adding:
             self._failed_s = self.run.checkpoints.now_s
             return self.cancel_arrival()
-        if self._is_stopping:  # The run ends as after any final checkpoint.
+        if self._is_preempted:  # The run ends as after any final checkpoint.
             return []
         return self.restart(self._change, problem and f"checkpoint {number} failed: {problem}")
 
@@ -164,6 +169,9 @@ class Regrouping:
         checkpoints = self.run.checkpoints
         if self._change is None or not self.is_alone or not checkpoints.is_due:
             return []
+        if checkpoints.captured:  # It came while an earlier checkpoint was being written, and no other will follow.
+            assert self.run.training is not None
+            return self.run.training.end_turn()
         limit_s = checkpoints.stop_s + 2 * checkpoints.longest_pause_s
         if now_s - self._asked_s > limit_s:
             return self.restart(self._change, self._refusal or f"it did not answer within {limit_s:.0f} s")

@@ -48,10 +48,12 @@ class ElasticHub(Hub[M]):
         return super().on_arrived(machine, now_s)
 
     def decide(self, now_s: float) -> list[HubAction[M]]:
-        if self._run.phase == "ended":
+        if self._has_ended:
             return []
         self._observe(now_s)
         out = super().decide(now_s)
+        if self._has_ended:  # `stop` leaves the handover, which no earlier one may overwrite.
+            return out
         if self._handover.must_grow and not self._is_lack_shown:
             self._is_lack_shown = True
             out.append(notice(f"the run waits until another machine joins, because {self._handover.lacking}"))
@@ -73,14 +75,14 @@ class ElasticHub(Hub[M]):
         self.timing.checkpoint_s = run.checkpoints.cost_s
         # A leader that writes the final weights may not need the others, and a later training phase cannot resume.
         self.pool.can_shrink = run.phase != "saving" and not run.training_phase
+        self.pool.is_stopping = self._regrouping.is_stopping
         if self._has_saved:
             self._handover.set_aside = ()
 
     @property
     def _has_saved(self) -> bool:
         """Whether this server has taken a checkpoint."""
-        pending = self._coordinator.completion.pending
-        return pending.newest >= self._first_number
+        return self._coordinator.completion.pending.newest >= self._first_number
 
     def _remember(self) -> list[HubAction[M]]:
         if self._handover == self._remembered:
@@ -159,7 +161,9 @@ class ElasticHub(Hub[M]):
         # If the run depends on a machine that has only just joined, that may be the one which keeps crashing.
         proven = [*survivors, *(each for each in pool.waiting if each.is_spare or each.is_idle)]
         has_shrunk = any(each.is_missing or each.rank in self._run.preempted_machines for each in group)
-        change = Change(why, outcome, is_failure=not (has_shrunk and pool.suffice(proven)))
+        # Without a handover, the next server would take a crashing machine back for ever.
+        is_harmless = has_shrunk and pool.suffice(proven) and self.can_remember
+        change = Change(why, outcome, is_failure=not is_harmless)
         missing = [each for each in group if each.is_missing and each not in pool.dropped]
         if not missing or not group[0].is_connected or group[0].has_left:
             return [*self._regrouping.restart(change)]

@@ -60,7 +60,7 @@ class HangUp(Generic[M]):
 
 @dataclass(frozen=True)
 class Remember:
-    """Store this for the server 0 that follows a restart."""
+    """Store this for the server 0 that follows a restart, and set `Hub.can_remember` to whether that has worked."""
 
     handover: Handover
 
@@ -78,6 +78,7 @@ class Hub(Generic[M]):
 
     Attributes:
         farewell: The answer to every new machine once the run has ended.
+        can_remember: Whether the last `Remember` has succeeded.
     """
 
     def __init__(
@@ -85,12 +86,17 @@ class Hub(Generic[M]):
     ) -> None:
         self.pool = pool
         self.farewell: m.Message | None = None
+        self.can_remember = True
         self._coordinator, self._run = coordinator, coordinator.run
         self._session, self._lease_s, self._uses_tunnel = session, lease_s, uses_tunnel
         self._groups_formed = 0
         self._leader: M | None = None
         """The machine that has the tunnel to the coordinator."""
         self._checked_s: float | None = None
+
+    @property
+    def _has_ended(self) -> bool:
+        return self._run.phase == "ended"
 
     def statuses(self, run: Status) -> dict[M, Status]:
         """Return what each joined machine should show while the run has this status."""
@@ -171,7 +177,7 @@ class Hub(Generic[M]):
     def decide(self, now_s: float) -> list[HubAction[M]]:
         """Carry out the pool's decisions."""
         out: list[HubAction[M]] = []
-        while self._run.phase != "ended" and (decision := self.pool.decide(now_s)):
+        while not self._has_ended and (decision := self.pool.decide(now_s)):
             match decision:
                 case Form(machines) if machines[0].is_joined:
                     out += self._form_joined(machines, now_s)
@@ -267,4 +273,4 @@ class Hub(Generic[M]):
         return out
 
     def _abort(self, error: str, what: str, fix: str) -> list[Action]:
-        return [] if self._run.phase == "ended" else self._run.abort(error, what, fix)
+        return [] if self._has_ended else self._run.abort(error, what, fix)

@@ -65,6 +65,7 @@ class ElasticPool(MachinePool[M]):
         first_size: The number of machines that the first group expects, because the launcher starts them.
         has_stages: Returns whether these machines, in this order, have the stage files of the resumed checkpoint.
         can_shrink: Whether a restart is better than waiting for a missing follower. The caller sets it.
+        is_stopping: Whether the run is to end, so that no machines need to remain. The caller sets it.
         objection: Why the spare machines are not taken in. The caller sets it.
         dropped: The machines that the group has given up, while its leader saves a checkpoint.
     """
@@ -76,6 +77,7 @@ class ElasticPool(MachinePool[M]):
     handover: Handover = field(default_factory=Handover)
     has_stages: Callable[[list[M]], bool] = lambda _: True
     can_shrink: bool = True
+    is_stopping: bool = False
     objection: str = ""
     dropped: list[M] = field(default_factory=list)
     _possible_since_s: float | None = None
@@ -179,7 +181,7 @@ class ElasticPool(MachinePool[M]):
         if not missing or not (self.can_shrink or group[0].is_missing):
             return None
         survivors = self.survivors(group)
-        if not self.suffice([*survivors, *self.waiting]):
+        if not (self.is_stopping or self.suffice([*survivors, *self.waiting])):
             return None
         # After an outage of the server's own link, the machines reconnect one by one.
         since_s = max(min(each.since_s for each in missing), *(each.since_s for each in survivors or missing))
@@ -189,7 +191,8 @@ class ElasticPool(MachinePool[M]):
         return Dissolve(group, f"{names_of(missing)} {'were' if missing[1:] else 'was'} lost")
 
     def _give_up(self, group: list[M], now_s: float) -> Dissolve[M] | None:
-        missing = [each for each in group if each.is_missing and each not in self.dropped]
+        # A leader that has reached the final save instead of a checkpoint may still wait for the dropped machines.
+        missing = [each for each in group if each.is_missing and not (self.can_shrink and each in self.dropped)]
         if any(now_s - each.since_s > self.reconnect_s for each in missing):
             return Dissolve(group, f"{names_of(missing)} did not return within {self.reconnect_s:g} s")
         return None

@@ -193,7 +193,7 @@ class MachineHub:
                     if machine.link is not None:
                         machine.link.close()
                 case Remember(handover):
-                    write_handover(self._folder, handover)
+                    self._hub.can_remember = write_handover(self._folder, handover)
                 case _:
                     self._driver.execute([action])
 
