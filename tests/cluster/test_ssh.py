@@ -13,6 +13,8 @@ import pytest
 import torch
 
 from paceline import __version__
+from paceline.artifacts import folder_lock
+from paceline.artifacts.checkpoints.checkpoint_folder import any_saved
 from paceline.comm.emulation import namespaces
 from paceline.runtime.cluster.invitation import Invitation
 from tests.support import ssh_server
@@ -249,10 +251,32 @@ def test_a_killed_join_is_started_again_and_nothing_outlives_a_killed_run(lab):
     run.wait_for(lambda: lab.starts("there") == 2)
     assert run.output.count(f"on {ALIAS}: `paceline join` was killed; starting it again") == 1
 
-    local = descendants(run.process.pid)
     run.process.kill()
     lab.assert_nothing_is_left()
-    signal_all([pid for pid in local if Path(f"/proc/{pid}").exists()], signal.SIGKILL)
+
+
+def test_a_resume_ends_what_a_killed_run_has_left_on_the_host(lab, plain_weights):
+    run = lab.start_held(f"run --hosts {ALIAS} {TWO_HALVES} --name r --save-every 1 -- python train.py")
+    run.wait_for(lambda: any_saved(lab.project / "runs/r"))
+    left = set(lab.remote("python"))
+    run.process.kill()
+    wait_for(lambda: not folder_lock.holder(lab.project / "runs/r"))
+    resumed = lab.start("run --resume runs/r")
+    resumed.wait_for(lambda: left.isdisjoint(lab.remote("python")))
+    lab.release()
+    resumed.expect_exit()
+    lab.assert_weights(plain_weights)
+    lab.assert_nothing_is_left()
+
+
+def test_the_run_finishes_without_a_host_that_is_gone(lab, plain_weights):
+    run = lab.start_held(f"run --hosts {ALIAS} --machines 1:2 --shares 1,1 --lease-s 4 -- python train.py")
+    lab.execute(lab.there, "nft", f"insert rule inet wall input tcp dport {PORT} ct state new reject with tcp reset")
+    signal_all(lab.server.processes(), signal.SIGKILL)
+    run.wait_for(lambda: "keeps trying" in run.output)
+    lab.release()
+    assert run.expect_exit().count("keeps trying") == 1
+    lab.assert_weights(plain_weights)
 
 
 def test_workers_train_in_the_background_over_a_direct_link_where_one_is_open(lab, plain_weights):

@@ -216,6 +216,12 @@ def test_a_failed_login_is_explained(code, printed, kind, text):
     assert text in str(error)
 
 
+def test_a_joins_error_keeps_its_cause_fix_and_exit_code():
+    error = failures.join_error(HOST, 8, ["noise", "error: the disk is full", "  fix: free it"], Path("host.log"))
+    assert (error.what, error.exit_code) == (f"on {HOST.text}: the disk is full", 8)
+    assert error.fix == "free it; that host's output is in host.log"
+
+
 def test_the_environment_that_is_nearest_to_fitting_is_named():
     found = [Found("/usr/bin/python3"), Found("/old/python", is_too_old=True), Found("/env/python", "0.0.1")]
     assert "has paceline 0.0.1 in /env/python" in failures.environment_error(HOST, "", found).what

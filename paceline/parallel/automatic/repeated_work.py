@@ -194,6 +194,8 @@ def workers_command(job: Job) -> str:
     for key in KEPT_SETTINGS:
         if (value := getattr(job, key)) != getattr(default, key):
             words += [f"--{key.replace('_', '-')}", str(value)]
+    if job.hosts:
+        words += ["--hosts", ",".join(job.hosts)]
     if job.offer_project:
         words.append("--offer-project")
     if job.codec != "none":  # Other codecs mean something else between workers, or nothing.

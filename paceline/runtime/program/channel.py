@@ -82,7 +82,8 @@ class Assignment(msgspec.Struct, frozen=True):
         has_launcher = bool({"torchrun", "accelerate", "torch.distributed.run"} & set(job["command"][:3]))
         workers = "" if has_launcher else f" --workers {max(2, job['workers'] * job['machines'])}"
         listen = f" --listen {shlex.quote(job['listen'])}" if job["listen"] else ""
-        return f"paceline run --ddp{workers}{listen} -- {shown(job['command'])}"
+        hosts = f" --hosts {shlex.quote(','.join(job['hosts']))}" if job.get("hosts") else ""
+        return f"paceline run --ddp{workers}{listen}{hosts} -- {shown(job['command'])}"
 
     @property
     def not_joined_fix(self) -> str:

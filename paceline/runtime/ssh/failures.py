@@ -14,7 +14,17 @@ from urllib.parse import unquote, urlsplit
 import paceline
 from paceline._version import __version__
 from paceline.config.hosts import SshHost
-from paceline.errors import AddressError, AuthError, PacelineError, ScriptError, TrainError, VersionError
+from paceline.errors import (
+    AddressError,
+    AuthError,
+    Interrupted,
+    PacelineError,
+    SaveError,
+    ScriptError,
+    Suspended,
+    TrainError,
+    VersionError,
+)
 from paceline.runtime.project.rules import printable
 from paceline.runtime.ssh.messages import Found
 
@@ -140,7 +150,11 @@ def _origin() -> str:
 
 def join_error(host: SshHost, exit_code: int, lines: Sequence[str], log: Path) -> PacelineError:
     """Return the error with which a host's `paceline join` has ended. `lines` are the last that it has printed."""
-    what = f"`paceline join` {'was killed' if exit_code < 0 else f'has ended with code {exit_code}'}"
+    what = f"`paceline join` has ended with code {exit_code}"
+    if exit_code < 0:
+        what = "`paceline join` was killed"
+    elif exit_code in (Suspended.exit_code, Interrupted.exit_code):
+        what = "`paceline join` has left after SIGTERM"
     fix = ""
     for line in lines if exit_code > 0 else ():
         if line.startswith("error: "):
@@ -148,6 +162,6 @@ def join_error(host: SshHost, exit_code: int, lines: Sequence[str], log: Path) -
             fix = ""
         elif line.startswith("  fix: "):
             fix = line.removeprefix("  fix: ")
-    kind = ScriptError if exit_code == ScriptError.exit_code else TrainError
+    kind = next((each for each in (ScriptError, AddressError, SaveError) if each.exit_code == exit_code), TrainError)
     see_log = f"that host's output is in {log}"
     return kind(f"on {host.text}: {printable(what)}", f"{printable(fix)}; {see_log}" if fix else see_log)

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import math
 import os
+import re
 import socket
 import threading
 import time
@@ -17,7 +18,7 @@ import msgspec
 
 from paceline.artifacts.live.terminal_output import Screen
 from paceline.config.hosts import SshHost
-from paceline.errors import AddressError, Interrupted, PacelineError, StopRequested, Suspended
+from paceline.errors import AddressError, Interrupted, PacelineError, StopRequested, Suspended, WorkerLost
 from paceline.log import PREFIX
 from paceline.protocol.lifecycle.joined_devices import MAX_RESTARTS, RESTART_WINDOW_S
 from paceline.runtime.project.rules import printable
@@ -41,6 +42,7 @@ END_S = 6.0
 """How long the agent may take to end its join."""
 
 SHOWN_LINES = 30
+FRAME = re.compile(r'File ".*", line \d+')
 
 SHOWN_DIAGNOSTICS = tuple(PREFIX + text for text in ("this machine has", "fetching the project", "kept ", "received "))
 """A join's other diagnostics repeat what the first machine shows."""
@@ -84,6 +86,7 @@ class HostDriver:
         self._state = JoinState()
         self._has_joined = False
         self._has_answered = False
+        self._has_asked = False
         self._is_lost = False
         self._failure: PacelineError | None = None
         """How the join has ended, until the user has been told."""
@@ -141,6 +144,8 @@ class HostDriver:
                         self._on_state(message)
                 if self.is_wanted and not self._is_finishing.is_set() and time.monotonic() >= self._join_at_s:
                     self._join(tunnel)
+            if self._state.is_running:  # A program that has failed may be slow to exit.
+                self._show_traceback()
             tunnel.send(End())
             deadline_s = time.monotonic() + END_S
             with contextlib.suppress(Dropped):  # The agent closes the session by exiting.
@@ -166,7 +171,7 @@ class HostDriver:
         while not self._is_finishing.wait(delay_s):
             try:
                 return self._log_in(self._is_finishing)
-            except PacelineError as error:
+            except (PacelineError, OSError) as error:
                 if type(error) not in explained and not self._is_finishing.is_set():
                     explained.add(type(error))
                     logger.warning("%s. The run keeps trying in the background", error)
@@ -181,13 +186,16 @@ class HostDriver:
         self._is_lost = False
         self._has_answered = True
         self._has_joined = self._has_joined or state.has_joined
-        is_new = state != self._state
+        earlier = self._state
         self._state = state
-        if not state.starts:  # The agent is new, perhaps because the host has rebooted.
+        if not state.starts and self._has_asked and not earlier.has_joined:
+            what = f"on {self._host.text}: paceline has ended before its program had joined"
+            self._restart_after(WorkerLost(what, f"see {self._log}"))
+        elif not state.starts:  # The agent is new, perhaps because the host has rebooted.
             self._join_at_s = -math.inf
         elif state.exit_code is None:
             self._join_at_s = math.inf
-        elif state.exit_code and is_new:
+        elif state.exit_code and state != earlier:
             self._on_failure(state.exit_code)
         elif state.exit_code:  # The last session may have lost the request to start again.
             self._join_at_s = min(self._join_at_s, time.monotonic() + RESTART_S)
@@ -198,11 +206,20 @@ class HostDriver:
         has_left = exit_code < 0 or exit_code in ORDERLY_CODES
         if not has_left:
             self._show_traceback()
-        is_first_start = not self._has_joined or not (self.has_trained or has_left)
-        if is_first_start and not self.has_trained:
+        if self.has_trained or (self._has_joined and has_left):
+            self._restart_after(error)
+        else:
+            self._give_up(error)
+
+    def _give_up(self, error: PacelineError) -> None:
+        """Leave the host out. Before training has begun, that ends the run."""
+        self._has_given_up = True
+        if self.has_trained:
+            logger.warning("%s. That host keeps failing, so it is not started again", error)
+        else:
             self.error = error
-            self._has_given_up = True
-            return
+
+    def _restart_after(self, error: PacelineError) -> None:
         now_s = time.monotonic()
         self._restarted_s = [each for each in self._restarted_s if now_s - each < RESTART_WINDOW_S]
         self._failure = error
@@ -213,13 +230,13 @@ class HostDriver:
         failure = self._failure
         self._failure = None
         if failure is not None and len(self._restarted_s) >= MAX_RESTARTS:
-            logger.warning("%s. That host keeps failing, so it is not started again", failure)
-            self._has_given_up = True
+            self._give_up(failure)
             return
         if failure is not None:
             self._restarted_s.append(time.monotonic())
             logger.warning("%s; starting it again (%d of %d)", failure.what, len(self._restarted_s), MAX_RESTARTS)
         self._lines.clear()
+        self._has_asked = True
         tunnel.send(Join())
 
     # Output -----------------------------------------------------------------------------------------------------------
@@ -233,13 +250,13 @@ class HostDriver:
                 logger.info("%s: %s", self._host.text, printable(line.removeprefix(PREFIX)))
 
     def _show_traceback(self) -> None:
-        """Show the end of the program's own output, if its error is the program's."""
+        """Show the end of the program's own output, if it has a traceback or the join's error refers to it."""
         lines = [line for line in self._lines if line.strip() and not line.startswith((PREFIX, "error: ", "  fix: "))]
-        has_traceback = any(line.lstrip().startswith('File "') for line in lines)
-        if has_traceback or any("its output above" in line for line in self._lines):
-            logger.warning(
-                "the last output of %s:\n%s", self._host.text, "\n".join(f"  {printable(each)}" for each in lines)
-            )
+        has_traceback = any(FRAME.search(line) for line in lines)
+        is_referred_to = any(line.startswith("  fix: ") and "output" in line for line in self._lines)
+        if lines and (has_traceback or is_referred_to):
+            indented = "\n".join(f"  {printable(line)}" for line in lines)
+            logger.warning("the last output of %s:\n%s", self._host.text, indented)
 
     def _write_log(self, data: bytes) -> None:
         with contextlib.suppress(OSError), self._log.open("ab") as file:  # A full disk must not cut the host off.
