@@ -59,6 +59,8 @@ def train(worker=None, batch_size=8, steps=STEPS, **args):
     model = Model(args.get("dropout", 0.0)).double()
     for block in model.blocks if "ballast" in args else ():  # Unused weights take memory, but no time.
         block.ballast = nn.Parameter(torch.randn(args["ballast"], dtype=torch.float64))
+    if args.get("counts_passes"):  # A buffer that a repeated step must not count twice.
+        model.register_buffer("passes", torch.zeros((), dtype=torch.long))
     model.position.requires_grad_(not args.get("frozen"))
     optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], 0.01)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.8)
@@ -72,6 +74,10 @@ def train(worker=None, batch_size=8, steps=STEPS, **args):
             if worker:
                 pause(worker)
                 worker.weight((ids[:, 1:] != 0).sum())
+            if args.get("counts_passes"):
+                model.passes += 1
+            if args.get("shrinks"):  # A change of a weight before the step, which a repeated step must not make twice.
+                model.norm.weight.data.mul_(0.9)
             model(ids.to(worker.device) if worker else ids).loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.5)
             optimizer.step()

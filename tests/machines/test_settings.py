@@ -115,6 +115,7 @@ SEEN_ELSEWHERE = {
     "parallel.cuts": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "parallel.micro_batches": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "parallel.schedule": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
+    "fewest_machines": "machines.test_range:test_a_survivor_with_all_weights_repeats_only_the_current_step",
     "replicas": "machines.test_settings:test_replicas_save_without_save_every",
     "main_process": "integrations.test_main_process:test_guarded_code_and_the_last_lines_give_one_processs_results",
     "copy_base": "integrations.test_pretrained_base:test_a_run_that_never_copies_stores_an_adapter",
@@ -123,7 +124,7 @@ SEEN_ELSEWHERE = {
 
 OF_THE_LAUNCHER = {
     "most_workers", "start_s", "stop_s", "host", "port", "advertise", "servers.hosts", "log_with", "offer_project",
-    "hosts", "remote_python", "remote_folder", "fewest_machines",
+    "hosts", "remote_python", "remote_folder",
 }  # fmt: skip
 """The launcher and server 0 carry these out in the same code for machines as for workers, whose tests cover them."""
 

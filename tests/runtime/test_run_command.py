@@ -10,6 +10,7 @@ import psutil
 import pytest
 import torch
 
+from paceline.artifacts.watch.monitor import Monitor
 from paceline.cli.entry_point import run as run_cli
 from paceline.errors import NoPlace
 from paceline.protocol.membership.admission import Admission
@@ -59,6 +60,15 @@ def interrupted(optimizers):
 
 preparation.following_weights = interrupted
 """
+LATE_RETURN = """
+import os, time
+is_replacement = "WANDB_MODE" in os.environ and os.path.exists("training")
+while is_replacement and not os.path.exists("shared.pt"):
+    time.sleep(0.1)
+import loop
+while os.path.exists("hold"):
+    time.sleep(0.1)
+"""
 PARENT = "import subprocess, sys, torch; subprocess.run([sys.executable, *sys.argv[1:]], check=True)"
 PIPELINE = "paceline run --name r --machines 2 --pipeline 2"
 
@@ -82,6 +92,20 @@ def test_a_killed_training_process_is_replaced(folder):
         os.kill(int((folder / "pid-0").read_text()), signal.SIGKILL)
         (folder / "slow").unlink()
         assert "starting it again" in run.expect_exit()
+    assert_plain_weights(folder)
+
+
+def test_a_copy_that_returns_too_late_for_a_range_of_machines_does_not_fail_the_run(folder):
+    (folder / "late.py").write_text(LATE_RETURN)
+    for name in "slow", "hold":
+        (folder / name).touch()
+    with Terminal(folder, "paceline run --name r --machines 1:2 --shares 1,1 --reconnect-s 1 -- late.py") as run:
+        run.wait_for((folder / "training").exists)
+        os.kill(int((folder / "pid-1").read_text()), signal.SIGKILL)
+        (folder / "slow").unlink()
+        run.wait_for(lambda: "1 spare machine" in Monitor(folder / "runs/r").complete().detail)
+        (folder / "hold").unlink()
+        assert "continues on 1 machine" in run.expect_exit()
     assert_plain_weights(folder)
 
 

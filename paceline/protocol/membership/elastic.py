@@ -169,7 +169,7 @@ class ElasticPool(MachinePool[M]):
         if not has_stages:
             return f"{limit} those whose disks hold the newest checkpoint"
         if len(group) < self.first_size:
-            return f"{limit} the other hosts"
+            return f"{limit} the others"
         if now_s - max(each.since_s for each in self.waiting) < GATHER_S:
             return f"training starts unless another joins within {GATHER_S:g} s"
         return ""

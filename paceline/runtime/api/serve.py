@@ -131,6 +131,8 @@ def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) 
     )
     if job.machines > 1:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
+    if job.has_elastic_machines:
+        count = f"{job.fewest_machines} to {count}"
     if job.ddp:
         count = f"{job.workers} rank{'s' * (job.workers > 1)}"
     if job.hosts and job.listen in ("", LISTEN):

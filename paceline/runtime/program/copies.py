@@ -19,7 +19,7 @@ from paceline import advice
 from paceline import job as jobs
 from paceline.comm.emulation import namespaces
 from paceline.config.cpu_count import cores
-from paceline.errors import Interrupted, PacelineError, ScriptError, StopRequested, TrainError
+from paceline.errors import Interrupted, NoPlace, PacelineError, ScriptError, StopRequested, TrainError
 from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, SignalAll
 from paceline.runtime.process.interpreter import THREADS, hash_seed_variables, path_variables
 from paceline.runtime.program import channel, command, host_gpus, standby
@@ -178,6 +178,9 @@ class Copies:
         copy = self._running.pop(index)
         if code and self._assignment.is_local and copy.channel.is_dispensable and not self._signal:
             logger.warning("copy %d of the program has failed after training; see %s", index, copy.log)
+            self._carry_out(self._decisions.on_exit(index, 0, time.monotonic()))
+            return
+        if self._assignment.is_local and index and isinstance(copy.channel.error, NoPlace):  # It has stayed spare.
             self._carry_out(self._decisions.on_exit(index, 0, time.monotonic()))
             return
         commands = self._decisions.on_exit(index, code, time.monotonic())

@@ -44,6 +44,7 @@ def hub_of(job: Job, coordinator: Coordinator, host: str, session: str, handover
         pool.is_synchronous = job.when.kind == "bsp"
         return Hub(pool, coordinator, session, job.lease_s, uses_tunnel)
     started = min(job.machines, 1 + len(job.hosts)) if job.listen else job.machines
+    is_started_by_launcher = bool(job.hosts or (job.command and not job.listen))
     elastic = ElasticPool[M](
         size=job.machines,
         max_workers=1,
@@ -53,7 +54,7 @@ def hub_of(job: Job, coordinator: Coordinator, host: str, session: str, handover
         fewest=job.fewest_machines,
         grace_s=min(GRACE_LEASES * job.lease_s, job.reconnect_s),
         start_s=job.start_s,
-        first_size=started if job.hosts else 0,
+        first_size=started if is_started_by_launcher else 0,
         handover=handover,
     )
     return ElasticHub(elastic, coordinator, session, job.lease_s, now_s)

@@ -129,7 +129,8 @@ class SplitPreparation(Preparation):
             )
             if self._mesh.size == 1:
                 adaptive.chooser.announcer.on_only_machine()
-        if job.command and job.is_pooled and self._mesh.is_leader and split.shared is not None:
+        has_peers = job.is_pooled and self._mesh.size > 1
+        if job.command and has_peers and self._mesh.is_leader and split.shared is not None:
             fits_whole = split.memory is not None and split.memory.fits_whole()
             on_event = functools.partial(context.log.write, "repeated_work")
             stepper.repeated_work = RepeatedWork(split.shared, adaptive, job, fits_whole, on_event)

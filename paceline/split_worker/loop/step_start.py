@@ -30,7 +30,7 @@ MAX_SHARE = 0.02
 MOVES_RUN = (m.Announce, m.ReturnBatches, m.LeaveEpoch, m.Stop, m.EndPhase, m.Finished)
 """After these messages, the coordinator would write another position into the checkpoint's manifest."""
 
-OUTSIDE_STEP = "the loss came between two steps, or during an evaluation"
+OUTSIDE_STEP = "it was between two steps, as when it evaluates or saves"
 TOO_SLOW = "copying the script's state at every step would slow training down"
 STATE_USED = "the script has used the optimizer's state in this step"
 WEIGHTS_CHANGED = "the weights have already changed in this step"
@@ -69,7 +69,7 @@ class StepStarts:
     def attach(self, exchange: SplitExchange) -> None:
         """Take the exchange of a training phase."""
         self._exchange = exchange
-        exchange.on_state_access = lambda: self._drop(STATE_USED)
+        exchange.on_state_access = self._on_state_access
 
     # The script's thread ----------------------------------------------------------------------------------------------
 
@@ -103,6 +103,10 @@ class StepStarts:
     def _before_send(self, message: m.Message) -> None:
         if self._current is not None and isinstance(message, MOVES_RUN):
             self._drop(OUTSIDE_STEP)
+
+    def _on_state_access(self) -> None:
+        if self._current is not None:
+            self._drop(STATE_USED)
 
     def _drop(self, reason: str) -> None:
         self._reason = reason

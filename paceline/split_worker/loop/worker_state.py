@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from typing import Any
 
 import torch
@@ -85,12 +86,18 @@ class SplitWorkerState(WorkerState):
     def submit(self, state: EncodedState) -> None:
         self._lead(lambda: WorkerState.submit(self, state), None, "a checkpoint")
 
-    def copy_step_start(self, position: Callable[[], Any]) -> Callable[[], None]:
+    def copy_step_start(self, position: Callable[[], Any], loader: Sized, drawn: int) -> Callable[[], None]:
         step_starts = self._step_starts
         if step_starts is None or self._mesh.size == 1 or self.is_replaying or self.refusal:
             return keep_nothing
         start = step_starts.copy(lambda: self._own_state_dict(position()))
-        return keep_nothing if start is None else functools.partial(step_starts.keep, start)
+        if start is None:
+            return keep_nothing
+        with contextlib.suppress(TypeError):  # no len()
+            if drawn < len(loader):  # It counts at once, because a due snapshot would wait for a lost machine.
+                step_starts.keep(start)
+                return keep_nothing
+        return functools.partial(step_starts.keep, start)
 
     def _own_state_dict(self, position: Any) -> dict[str, Any]:
         """Return this rank's state. It leaves out the error feedback, which is as large as the gradients."""

@@ -331,7 +331,8 @@ class EpochIterator:
             if self._reported != (self.epoch, self._in_flight.steps) and worker_state.needs_step_report():
                 self._report(self.epoch, self._read)
             if self._carried_at != self._in_flight.steps:
-                keep_step_start = worker_state.copy_step_start(lambda: self._position(ahead))
+                drawn = self._read + (ahead is not None)
+                keep_step_start = worker_state.copy_step_start(lambda: self._position(ahead), self.source, drawn)
                 state = worker_state.snapshot(self._position(ahead)) if worker_state.is_due else None
         if self._reads_ahead:
             self._lookahead_rng = worker_state.rng_states()

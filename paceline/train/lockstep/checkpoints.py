@@ -164,7 +164,8 @@ class LoopCheckpoints:
             is_first_batch = len(loader.pending) == ahead
             keep_step_start: Callable[[], None] = keep_nothing
             if is_first_batch and self._keeps_step_starts():
-                keep_step_start = self._state.copy_step_start(functools.partial(self._position, loader, position))
+                read_position = functools.partial(self._position, loader, position)
+                keep_step_start = self._state.copy_step_start(read_position, loader, position["drawn"])
             is_due = is_first_batch and self._is_due()
             state = self._state.snapshot(self._position(loader, position)) if is_due else None
             if not self._is_checked and self._lockstep.steps:

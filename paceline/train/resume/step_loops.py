@@ -106,7 +106,7 @@ class StepLoops:
             self._iterations = self._state.position["read"]
         if self._is_between_steps:
             self._on_save_point()
-            keep_step_start = self._state.copy_step_start(lambda: NO_LOADER | self.position())
+            keep_step_start = self._state.copy_step_start(lambda: NO_LOADER | self.position(), loader=(), drawn=0)
             keep_step_start()
         if self._is_between_steps and self._state.is_due:
             self._state.submit(self._state.snapshot(NO_LOADER | self.position()))

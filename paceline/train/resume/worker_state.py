@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -388,8 +388,13 @@ class WorkerState:
             for schedule in object_registry.schedulers(optimizer):
                 schedule.optimizer._opt_called = True
 
-    def copy_step_start(self, position: Callable[[], Any]) -> Callable[[], None]:
+    def copy_step_start(self, position: Callable[[], Any], loader: Sized, drawn: int) -> Callable[[], None]:
         """Copy the state before a step's first batch, if a checkpoint may need it when a machine is lost in that step.
+
+        Args:
+            position: Returns the loop's position, as for `snapshot`.
+            loader: The source of the batch. It need not have a length.
+            drawn: The number of batches that it has yielded in this pass.
 
         Returns:
             A function to call if the loader then yields a batch. Otherwise the copy is dropped, as a snapshot is.

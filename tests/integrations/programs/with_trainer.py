@@ -1,4 +1,7 @@
-"""A Trainer subclass, with a callback that keeps a log. `STEP_S` in the environment slows it down."""
+"""A Trainer subclass, with a callback that keeps a log.
+
+`STEP_S` in the environment slows it down, unless the file that `HURRY` names exists.
+"""
 
 import os
 import sys
@@ -11,7 +14,8 @@ from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, Trainin
 
 class OwnTrainer(Trainer):
     def training_step(self, *args, **kwargs):
-        time.sleep(float(os.environ.get("STEP_S", 0)))
+        if not os.path.exists(os.environ.get("HURRY", "")):
+            time.sleep(float(os.environ.get("STEP_S", 0)))
         return super().training_step(*args, **kwargs)
 
 
