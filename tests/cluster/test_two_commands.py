@@ -1,4 +1,4 @@
-"""The README's two commands from a wheel, on two hosts with latency. The second host has an empty folder."""
+"""`paceline run` and `join --fetch` from a wheel, on two hosts with latency. The second host has an empty folder."""
 
 import signal
 import sys
