@@ -110,7 +110,8 @@ class Invariants:
 
     # Machines ---------------------------------------------------------------------------------------------------------
 
-    def on_update(self) -> None:
+    def note_newest(self) -> None:
+        """Accept the folder's newest checkpoint as the one to keep, after an update and when a command has ended."""
         self._newest_saved = -1 if self.folder.newest is None else self.folder.newest.number
 
     def check_stages(self, resumed: Manifest | None, group: list[Machine]) -> None:
@@ -159,6 +160,8 @@ class Invariants:
             struck.add("kill a worker")
         if launcher.code == 0:
             self._check_finished(struck)
+        elif isinstance(launcher.error, TooFewMachines):
+            assert struck & {*FULL_DISKS}, "the run ends instead of waiting for another machine"
         else:
             self._check_not_given_up(struck)
             assert struck & CAUSES[launcher.code], f"nothing explains exit code {launcher.code}: {launcher.error}"
@@ -169,6 +172,7 @@ class Invariants:
         if self.updates_before_fault and struck:
             self._check_signal(struck)
         self._check_resumable(struck)
+        self.note_newest()
 
     def _check_resumable(self, struck: set[str]) -> None:
         """The checkpoint of a Ctrl-C outlasts the run that it ends, even if it is still pending."""

@@ -75,7 +75,8 @@ class Launcher(Process):
             return
         error = self._root_cause()
         folder = self.world.folder
-        if self.supervision.wants_restart(error):
+        is_forgotten = isinstance(error, TooFewMachines) and not folder.handover.must_grow
+        if self.supervision.wants_restart(error) and not is_forgotten:
             if isinstance(error, TooFewMachines):
                 folder.bring_back()
             if self.supervision.restart(self._newest_number(), error):

@@ -238,7 +238,7 @@ class Primary(Server):
                 examples += script.gradients[step]
                 self.steps[script, step] = fields["version"]
             self.updates.append(tuple(examples))
-            self.world.invariants.on_update()
+            self.world.invariants.note_newest()
         elif kind in ("join", "leave"):
             self._training ^= {fields["worker"]}
             self.report(Report.TRAINING if self._training else Report.NOT_TRAINING)

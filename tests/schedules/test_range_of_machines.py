@@ -77,6 +77,16 @@ def test_a_crashing_machine_does_not_restart_a_run_with_a_full_disk_for_ever():
     assert {world.codes[0] for world in play(*faults, saves_alone=False, batch_s=100.0, examples=10)} <= {4, 8}
 
 
+def test_too_few_machines_do_not_restart_a_run_with_a_full_disk_for_ever():
+    worlds = play(Fault("fill the disk", "start"), first_machines=1, needed_machines=2, saves_alone=False, seeds=2)
+    assert [world.codes for world in worlds] == [[1, 0]] * 2
+
+
+def test_a_leader_that_has_made_its_last_step_saves_the_weights_without_a_lost_machine():
+    faults = Fault("lose a machine", count=4), Fault("add a machine", count=4)
+    assert_unattended(play(*faults, examples=2, save_every=1, write_s=50.0, batch_s=50.0, seeds=20))
+
+
 @pytest.mark.parametrize(("signal", "code"), [("sigterm", 75), ("ctrl-c", 130), ("stop", 130)])
 @pytest.mark.parametrize("change", ["lose a machine", "add a machine"])
 def test_a_request_to_stop_wins_over_a_change(change, signal, code):

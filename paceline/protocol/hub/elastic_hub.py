@@ -36,6 +36,8 @@ class ElasticHub(Hub[M]):
         self._first_updates = 0 if resumed is None else sum(resumed.versions)
         self._scripts_began_s: float | None = now_s
         """When the scripts that start together with this server did so. It is None once one has arrived."""
+        self._group: list[M] = []
+        """The newest group."""
         self._is_loss_counted = False
         self._is_lack_shown = False
         pool.has_stages = lambda machines: coordinator.order_machines(self._holdings(machines)) is not None
@@ -64,8 +66,9 @@ class ElasticHub(Hub[M]):
     def stop(self, error: PacelineError | None, now_s: float) -> list[HubAction[M]]:
         self._observe(now_s)
         out: list[HubAction[M]] = []
-        if isinstance(error, ServerLost | WayTooLarge) and self._leader is not None:
-            out += self._hand_over(self._leader.group, error, now_s)
+        # A group's last report may be read after it was sent away.
+        if self._group and (isinstance(error, WayTooLarge) or (isinstance(error, ServerLost) and self._leader)):
+            out += self._hand_over(self._group, error, now_s)
         return out + self._remember() + super().stop(error, now_s)
 
     def _observe(self, now_s: float) -> None:
@@ -74,7 +77,10 @@ class ElasticHub(Hub[M]):
             self.timing.first_update_s = now_s
         self.timing.checkpoint_s = run.checkpoints.cost_s
         # A leader that writes the final weights may not need the others, and a later training phase cannot resume.
-        self.pool.can_shrink = run.phase != "saving" and not run.training_phase
+        if run.phase == "saving" or run.training_phase:
+            self.pool.stop_shrinking(now_s)
+        else:
+            self.pool.can_shrink = True
         self.pool.is_stopping = self._regrouping.is_stopping
         if self._has_saved:
             self._handover.set_aside = ()
@@ -93,6 +99,7 @@ class ElasticHub(Hub[M]):
     # Forming ----------------------------------------------------------------------------------------------------------
 
     def _form(self, group: list[M], now_s: float) -> list[HubAction[M]]:
+        self._group = group
         self.timing.formed_s = now_s
         self._is_loss_counted = False
         return super()._form(group, now_s)

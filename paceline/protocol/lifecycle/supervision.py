@@ -33,7 +33,7 @@ MAX_RESTARTS = 3
 """Limits the restarts from one checkpoint, because a deterministic failure would repeat forever."""
 
 MAX_CHANGES = 100
-"""Limits the restarts from one checkpoint that only change a range of `machines`. The hub ends such a series itself,
+"""Limits the restarts without progress that only change a range of `machines`. The hub ends such a series itself,
 unless it cannot write to the run folder."""
 
 CHANGES = MachinesChanged | TooFewMachines
@@ -139,7 +139,7 @@ class Supervision:
         self._coordinator: Member = ("worker" if settings.is_colocated else "server", 0)
         self._is_training = False
         self._program_error: PacelineError | None = None
-        self._checkpoint = checkpoint
+        self._checkpoint = self._furthest = checkpoint
         self._restarts = self._changes = 0
         self._exit_by_s = self._stop_by_s = self._active_s = math.inf
 
@@ -241,7 +241,10 @@ class Supervision:
     def restart(self, checkpoint: int, error: PacelineError | None = None) -> bool:
         """Prepare for new children that resume this checkpoint after `error`. Return False if it was too often."""
         if checkpoint != self._checkpoint:
-            self._restarts = self._changes = 0
+            self._restarts = 0
+        if checkpoint > self._furthest:  # One that is set aside and brought back in turn is no progress.
+            self._furthest = checkpoint
+            self._changes = 0
         if isinstance(error, CHANGES):
             self._changes += 1
         else:

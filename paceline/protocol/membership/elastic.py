@@ -131,6 +131,13 @@ class ElasticPool(MachinePool[M]):
         self.dropped += machines
         self.remove(machines)
 
+    def stop_shrinking(self, now_s: float) -> None:
+        """Wait for missing followers from now on. The leader gets the whole time to finish without dropped ones."""
+        if self.can_shrink:
+            for each in self.dropped:
+                each.since_s = now_s
+        self.can_shrink = False
+
     # Forming ----------------------------------------------------------------------------------------------------------
 
     def _ready(self, now_s: float) -> list[M]:

@@ -20,7 +20,7 @@ from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.logged_status import has_ended_early
-from paceline.artifacts.events.restarts import forget_handover
+from paceline.artifacts.events.restarts import forget_handover, read_handover
 from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.artifacts.live.machines_progress import MachinesProgress
 from paceline.artifacts.live.progress import Progress
@@ -335,6 +335,8 @@ class Launcher:
         if (lost := self._children_error()) is None or not self._supervision.wants_restart(lost):
             return False
         if isinstance(lost, TooFewMachines):
+            if not read_handover(self.folder).must_grow:  # The disk is full, so the same group would form again.
+                return False
             server_recovery.bring_back_checkpoints(self.folder)
         if not self._supervision.restart(server_recovery.restart_point(self.folder), lost):
             self._progress.restart(f"{lost.what}; giving up after repeated restarts from the same checkpoint")
