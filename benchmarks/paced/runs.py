@@ -145,7 +145,7 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
             terminals = [start(rank, program, **_ddp_variables(rank)) for rank in range(MACHINES)]
         elif side == SSH:
             path = os.pathsep.join([sysconfig.get_path("scripts"), server.path])
-            settings = f"--machines {MACHINES} --hosts {ssh_server.ALIAS}"
+            settings = f"--hosts {ssh_server.ALIAS}"
             terminals = [start(0, f"python -m paceline run {settings} {flags} -- {program}", PATH=path)]
         else:
             way = f"--ddp --workers {MACHINES}" if side == CARRIED else f"--machines {MACHINES}"

@@ -62,6 +62,37 @@ def test_a_survivor_with_all_weights_repeats_only_the_current_step(tmp_path):
     assert_speaks_only_of_machines(pool.output("near"))
 
 
+def test_a_machine_that_gets_sigterm_leaves_and_the_other_continues(tmp_path):
+    with Pool(tmp_path, holds=[1]) as pool:
+        pool.serve(shares=[1, 1], save_every=100, **RANGE)
+        near, far = join_both(pool)
+        pool.wait_at(1)
+        (tmp_path / "slow").touch()
+        far.terminate()
+        pool.release(1)
+        assert far.wait(90) == 75
+        (tmp_path / "slow").unlink()
+        run = pool.serving.wait()
+        assert near.wait(60) == 0
+    assert_weights(run.weights(), script.train().state_dict(), 1e-10)
+    assert len(restarts(pool)) == 1
+
+
+def test_a_preempted_machine_leaves_although_another_ones_loss_restarts_the_run(tmp_path):
+    with Pool(tmp_path, holds=[2]) as pool:
+        pool.serve(machines="1:3", shares=[1, 1, 1], save_every=100, reconnect_s=3)
+        near, far = join_both(pool)
+        preempted = pool.join("preempted")
+        pool.wait_at(2, machines=3)
+        preempted.terminate()
+        far.kill()
+        assert preempted.wait(90) == 75
+        pool.release(2)
+        run = pool.serving.wait()
+        assert near.wait(60) == 0
+    assert_weights(run.weights(), script.train().state_dict(), 1e-10)
+
+
 def test_a_step_that_has_changed_a_weight_is_not_saved(tmp_path):
     args = {"shrinks": True}
     with Pool(tmp_path, holds=[3]) as pool:

@@ -79,6 +79,7 @@ class LifecycleDriver:
         """Share signals with the worker's other machines."""
         self._group, self.pass_on_sigterm = group, functools.partial(group.pass_on, Event.PEER_SIGTERM)
         group.on_peer_signal, group.idling = self._on_peer_signal, self._idling
+        group.is_preempted = lambda: self.decisions.is_preempted
 
     def listen(self, number: int) -> None:
         """Handle SIGINT or SIGTERM until `close`."""

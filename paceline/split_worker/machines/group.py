@@ -19,7 +19,7 @@ import torch
 from paceline import job as jobs
 from paceline.comm import transport
 from paceline.comm.transport.tunnel import Tunnel
-from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, TimedOut, by_name
+from paceline.errors import DataError, LeftOffline, PacelineError, ServerLost, Suspended, TimedOut, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, RestartRequired, left_offline
 from paceline.job import Job
 from paceline.model.allocator import keep_freed_memory, release_freed_tensors
@@ -62,6 +62,7 @@ class MachineGroup(GroupLifetime):
     Attributes:
         on_files: Receives server 0's messages about checkpoint files, in the links' thread.
         on_peer_signal: Receives another machine's Ctrl-C or SIGTERM, in the links' thread.
+        is_preempted: Returns whether this machine has got SIGTERM.
         signalled: The first machine that has passed on each of those signals.
         idling: Is entered while the run trains without this machine.
         idle_exit_code: Setting it ends the process of an idle machine.
@@ -96,6 +97,7 @@ class MachineGroup(GroupLifetime):
         super().__init__(FirstFailure())
         self.on_files: Callable[[bytes], object] = lambda body: self._early_files.append(body)
         self.on_peer_signal: Callable[[Event], object] = lambda _: None
+        self.is_preempted: Callable[[], bool] = lambda: False
         self.signalled: dict[Event, int] = {}
         self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.idle_exit_code: int | None = None
@@ -294,5 +296,11 @@ class MachineGroup(GroupLifetime):
                     self.links.stop_reconnecting()
                 else:
                     is_restart = self._job.restarts_servers and not self._is_launched
-            self._heard = RestartRequired(what, RESTART_FIX) if is_restart else by_name(name)(what, fix)
+            if is_restart and self._job.has_elastic_machines and self.is_preempted():
+                # Another machine's loss or arrival has come before the checkpoint, but this one must still leave.
+                self._heard = Suspended(f"this machine left after SIGTERM, while {what}", "start it again to rejoin")
+            elif is_restart:
+                self._heard = RestartRequired(what, RESTART_FIX)
+            else:
+                self._heard = by_name(name)(what, fix)
             self.failure.report(self._heard)
