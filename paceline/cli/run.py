@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -48,7 +49,8 @@ def run(
     from paceline.runtime.launch.machine_options import MachineOptions
     from paceline.runtime.ssh.remote_hosts import RemoteHosts
 
-    job = _job(job_file, set_ or [], resume)
+    machine = MachineOptions.parse(memory, "", devices)
+    job = _job(job_file, set_ or [], resume, machine.devices or 1)
     if job.ddp and resume:
         fix = "start the command again, with the program's own option to resume"
         raise JobError(f"--resume {resume}: with --ddp, paceline saves no checkpoints", fix)
@@ -56,8 +58,7 @@ def run(
         flags = {"resume": resume, "new-invitation": new_invitation, "json": json_}
         logs = Path(resume, "log") if resume else Path(job.runs)
         return background.serve(job_file, flags | {"devices": devices, "memory": memory}, set_ or [], logs, "run")
-    machine = MachineOptions.parse(memory, "", devices)
-    job = _with_hosts(job, job_file, set_ or [], resume, machine.devices)
+    job = _with_hosts(job, job_file, set_ or [], resume, machine.devices or 1)
     if job.ddp:
         _run_ddp(job, machine, json_)
         return 0
@@ -91,8 +92,9 @@ def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
         print_text(plain_console(), ranks_summary(finished))
 
 
-def _job(job_file: str, sets: list[str], resume: str) -> Job:
+def _job(job_file: str, sets: list[str], resume: str, devices: int) -> Job:
     from paceline import job as jobs
+    from paceline.config import values
 
     if job_file or resume:
         return job_from_arguments(job_file, sets, resume)
@@ -100,22 +102,33 @@ def _job(job_file: str, sets: list[str], resume: str) -> Job:
     for key in settings.keys() & {"nproc_per_node", "nnodes", "num_processes"}:
         fix = "give the number of ranks as --ddp --workers N, or put that launcher and its flags after `--`"
         raise JobError(f"--{key} is a flag of another launcher", fix)
-    is_given = _is_for_workers(set(settings)) or settings.get("ddp")
-    return jobs.job(**(settings if is_given else {"machines": 2} | settings))
+    if _is_for_workers(settings) or settings.get("ddp"):
+        return jobs.job(**settings)
+    hosts = values.convert("hosts", list[str], settings.get("hosts", []))
+    machines = devices + len(hosts) if hosts else 2
+    return jobs.job(**{"machines": machines} | settings)
 
 
-def _is_for_workers(keys: set[str]) -> bool:
+def _is_for_workers(settings: Mapping[str, Any]) -> bool:
+    """Return whether these settings ask for workers. With `hosts`, a split that machines can have spans the hosts."""
     from paceline import job as jobs
+    from paceline.config.parallel import given_settings
 
-    return bool(keys & {*SETTINGS_OF_WORKERS, "parallel"}) or any(map(jobs.is_parallel_key, keys))
+    short_keys = {key: value for key, value in settings.items() if jobs.is_parallel_key(key)}
+    if settings.get("hosts"):
+        split = given_settings(settings.get("parallel")) | given_settings(short_keys)
+        splits_each_worker = bool(split.keys() & {"fsdp", "tensor"})
+    else:
+        splits_each_worker = "parallel" in settings or bool(short_keys)
+    return splits_each_worker or bool(settings.keys() & SETTINGS_OF_WORKERS)
 
 
-def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int | None) -> Job:
+def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int) -> Job:
     """Fill in the settings that `hosts` implies, unless the user has given them."""
     from paceline import job as jobs
     from paceline.runtime.ssh import counting
 
     has_file = job_file.lower().endswith(".toml")
-    named = set(jobs.with_sets(read_toml(job_file, "job file") if has_file else {}, tuple(sets)))
+    given = jobs.with_sets(read_toml(job_file, "job file") if has_file else {}, tuple(sets))
     is_stored = bool(resume) and not has_file
-    return counting.with_hosts(job, named, _is_for_workers(named), devices or 1, is_stored)
+    return counting.with_hosts(job, set(given), _is_for_workers(given), devices, is_stored)

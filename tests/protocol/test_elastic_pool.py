@@ -52,7 +52,9 @@ def processes(names):
 
 def test_the_first_group_forms_after_a_quiet_time_or_when_it_is_full():
     run = Range().join("a").wait(GATHER_S - 1).join("b").wait(GATHER_S - 1)
-    assert str(run.pool.status()).startswith("starting: 2 of 1 to 4 machines have joined; training starts unless")
+    assert str(run.pool.status()).startswith(
+        "starting: 2 machines joined, and the run takes 1 to 4; training starts unless"
+    )
     assert run.wait(1).group == "ab"
     assert Range().join("abcd").group == "abcd"
 

@@ -114,7 +114,7 @@ def test_a_direct_address_stays_before_the_tunnel():
 
 def job_of(settings, devices=None):
     sets = [*settings.split(), 'command=["python", "-V"]']
-    return _with_hosts(_job("", sets, ""), "", sets, "", devices)
+    return _with_hosts(_job("", sets, "", devices or 1), "", sets, "", devices or 1)
 
 
 def size_of(job):
@@ -129,6 +129,11 @@ def size_of(job):
         ("hosts=a,b save_every=0", None, (0, 3, 1)),
         ("hosts=a on_failure=stop", None, (0, 2, 1)),
         ("hosts=a,b every=4", None, (0, 1, 3)),
+        ("hosts=a,b turns=2,1,1", None, (1, 3, 1)),
+        ("hosts=a shares=1,1,1", 2, (1, 3, 1)),
+        ("hosts=a pipeline=2", None, (1, 2, 1)),
+        ("hosts=a parallel=cuts=3", None, (1, 2, 1)),
+        ("hosts=a fsdp=2", None, (0, 1, 2)),
         ("hosts=a machines=2", None, (0, 2, 1)),
         ("hosts=a machines=1:4", None, (1, 2, 1)),
         ("hosts=a machines=1:4 listen=0.0.0.0:7000", None, (1, 4, 1)),

@@ -93,7 +93,8 @@ class Regrouping:
 
     def save_alone(self, change: Change, now_s: float) -> list[Action]:
         """Ask the leader for a checkpoint that needs no other machine, and then restart."""
-        run, checkpoints = self.run, self.run.checkpoints
+        run = self.run
+        checkpoints = self.run.checkpoints
         if self.is_alone:  # A further machine was lost meanwhile.
             self._change = change
             return []

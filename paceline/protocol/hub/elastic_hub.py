@@ -29,7 +29,8 @@ class ElasticHub(Hub[M]):
     ) -> None:
         super().__init__(pool, coordinator, session, lease_s, uses_tunnel=True)
         self.timing = Timing()
-        self._handover, self._regrouping = pool.handover, coordinator.regrouping
+        self._handover = pool.handover
+        self._regrouping = coordinator.regrouping
         self._remembered = replace(pool.handover)
         resumed = coordinator.run.resumed
         self._first_number = 0 if resumed is None else resumed.number + 1
@@ -120,7 +121,8 @@ class ElasticHub(Hub[M]):
 
     def _consider_arrivals(self, group: list[M], now_s: float) -> list[Action]:
         """Ask for the checkpoint after which the waiting machines are taken in, or withdraw that request."""
-        regrouping, arrivals = self._regrouping, self.pool.arrivals(group, now_s)
+        regrouping = self._regrouping
+        arrivals = self.pool.arrivals(group, now_s)
         if regrouping.is_adding:
             return [] if arrivals else regrouping.cancel_arrival()
         self.pool.objection = self._objection(group, arrivals, now_s)
@@ -159,7 +161,8 @@ class ElasticHub(Hub[M]):
 
     def _restart(self, group: list[M], why: str, now_s: float) -> list[HubAction[M]]:
         """Let the leader save what it can, and then restart."""
-        pool, survivors = self.pool, self._survivors(group)
+        pool = self.pool
+        survivors = self._survivors(group)
         self._count_loss(group, now_s)
         successors = pool.successors(survivors)
         outcome = "the run waits for another machine"
@@ -184,7 +187,8 @@ class ElasticHub(Hub[M]):
 
     def _hand_over(self, group: list[M], error: PacelineError, now_s: float) -> list[Action]:
         """Note whom the next group expects. Set aside the checkpoints that it cannot use, which saves a restart."""
-        handover, survivors = self._handover, self._survivors(group)
+        handover = self._handover
+        survivors = self._survivors(group)
         handover.trained_s += self.timing.trained_s(now_s)
         is_growing = isinstance(error, MachinesChanged) and len(survivors) == len(group)
         successors = [*group, *self.pool.arrivals(group, now_s)] if is_growing else self.pool.successors(survivors)

@@ -87,8 +87,11 @@ class Hub(Generic[M]):
         self.pool = pool
         self.farewell: m.Message | None = None
         self.can_remember = True
-        self._coordinator, self._run = coordinator, coordinator.run
-        self._session, self._lease_s, self._uses_tunnel = session, lease_s, uses_tunnel
+        self._coordinator = coordinator
+        self._run = coordinator.run
+        self._session = session
+        self._lease_s = lease_s
+        self._uses_tunnel = uses_tunnel
         self._groups_formed = 0
         self._leader: M | None = None
         """The machine that has the tunnel to the coordinator."""
@@ -214,7 +217,8 @@ class Hub(Generic[M]):
         self.pool.form(group)
         self._groups_formed += 1
         key = f"{self._session}-{self._groups_formed}"
-        hosts, addresses = tuple(each.hello.host for each in group), tuple(each.hello.address for each in group)
+        hosts = tuple(each.hello.host for each in group)
+        addresses = tuple(each.hello.address for each in group)
         for rank, machine in enumerate(group):
             machine.roster = m.Roster(key, rank, hosts, addresses, self._local_rank(machine), machine.siblings)
         if not (self._uses_tunnel and group[0].is_joined):
@@ -245,7 +249,8 @@ class Hub(Generic[M]):
 
     def _dissolve(self, decision: Dissolve[M], now_s: float) -> list[HubAction[M]]:
         """End a group. If it was the only worker and has trained, the whole run restarts from a checkpoint."""
-        group, why = decision.group, decision.why
+        group = decision.group
+        why = decision.why
         if group[0] is self._leader and (preempted := next(iter(self._run.sigterm_on.values()), "")):
             why = f"{preempted} left after SIGTERM or SIGHUP"  # Its replacement may join before the leader has left.
         return self._restart(group, why, now_s) if self._holds_model(group) else self._disband(group, why, now_s)

@@ -165,7 +165,8 @@ class ElasticPool(MachinePool[M]):
 
     def _awaited_by(self, group: list[M], now_s: float) -> str:
         """Return what a group should wait for before it forms, or "" if there is nothing."""
-        expected, has_stages = self.handover.expected, self.has_stages(group)
+        expected = self.handover.expected
+        has_stages = self.has_stages(group)
         if len(group) == self.size and has_stages and not self._is_wary:
             return ""
         limit = f"waiting up to {self.start_s:g} s for"
@@ -210,7 +211,7 @@ class ElasticPool(MachinePool[M]):
         if self.groups:
             return super().status()
         waiting = self.waiting
-        joined = f"{len(waiting)} of {self.fewest} to {self.size} machines have joined"
+        joined = f"{count_of(len(waiting))} joined, and the run takes {self.fewest} to {self.size}"
         if self._awaited:
             return Status("starting", f"{joined}; {self._awaited}")
         if waiting and self._are_too_few(waiting):

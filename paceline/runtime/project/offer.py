@@ -62,7 +62,12 @@ def publish(listing: Listing | None, job: Job, folder: Path, say: Callable[[str]
     with atomic_write(folder / FILE) as temporary:
         temporary.write_bytes(msgspec.json.format(msgspec.json.encode(listing)))
     full_list = os.path.relpath(folder / FILE) if folder.is_relative_to(listing.root) else folder / FILE
-    say(f"Offering this folder to `paceline join --fetch`: {count_and_size(listing.files)} (listed in {full_list}).")
+    offer = (
+        f"Sending this folder to {', '.join(job.hosts)}"
+        if job.hosts
+        else "Offering this folder to `paceline join --fetch`"
+    )
+    say(f"{offer}: {count_and_size(listing.files)} (listed in {full_list}).")
     if listing.withheld:
         say(f"Staying here: {'; '.join(_withheld_lines(listing))}.")
     if needed := list(_arguments_left_behind(listing, job)):

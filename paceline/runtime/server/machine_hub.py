@@ -37,7 +37,8 @@ DECIDE_S = 1.0
 
 def hub_of(job: Job, coordinator: Coordinator, host: str, session: str, handover: Handover, now_s: float) -> Hub[M]:
     """Return the hub with which a server 0 of this job begins on `host`."""
-    needs_writer, uses_tunnel = bool(job.command), job.backend.uses_tunnel
+    needs_writer = bool(job.command)
+    uses_tunnel = job.backend.uses_tunnel
     if not job.has_elastic_machines:
         pool = MachinePool[M](job.machines, job.max_workers, job.reconnect_s, host, needs_writer=needs_writer)
         pool.survives_loss = job.restarts_servers if uses_tunnel else job.when_lost != "stop"
@@ -73,8 +74,12 @@ class MachineHub:
         accept: Callable[[socket.socket], object],
         notices: RelayNotices,
     ) -> None:
-        self._folder, self._loop, self._log, self._accept = folder, loop, log, accept
-        self._driver, self._notices = driver, notices
+        self._folder = folder
+        self._loop = loop
+        self._log = log
+        self._accept = accept
+        self._driver = driver
+        self._notices = notices
         self._hub: Hub[Machine] = hub_of(
             job, driver.coordinator, transport.host(), secrets.token_hex(8), read_handover(folder), time.monotonic()
         )
@@ -187,7 +192,8 @@ class MachineHub:
                 case Connect(group, has_tunnel):
                     self._connect(group, has_tunnel)
                 case CloseTunnel(leader):
-                    tunnel, leader.tunnel = leader.tunnel, None
+                    tunnel = leader.tunnel
+                    leader.tunnel = None
                     if tunnel is not None:
                         tunnel.deliver(b"")
                 case HangUp(machine):

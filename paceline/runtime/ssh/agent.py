@@ -72,7 +72,7 @@ class Agent:
         self._tunnel = Tunnel(reader, writer, self._attach.silence_s)
         try:
             with self._signals.listening(signal.SIGTERM, signal.SIGTERM):
-                signal.signal(signal.SIGHUP, lambda *_: None)  # Some servers send it when a session drops.
+                signals.ignore(signal.SIGHUP, in_children=False)  # Some servers send it when a session drops.
                 while not self._is_ending:
                     self._poll()
         finally:

@@ -60,6 +60,12 @@ SSH_ERRORS: Sequence[tuple[str, type[PacelineError], str, str]] = (
         "check its spelling, and your aliases in ~/.ssh/config",
     ),
     (
+        "UNKNOWN port 65535",  # ssh's name for the other end of a ProxyJump or ProxyCommand.
+        AddressError,
+        "it cannot be reached through its jump host or proxy",
+        "check that both are running; `{ssh} true` shows which one fails",
+    ),
+    (
         "Connection refused|timed out|No route to host|Network is unreachable",
         AddressError,
         "it cannot be reached",

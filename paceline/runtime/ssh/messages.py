@@ -35,10 +35,11 @@ class Failed(msgspec.Struct, tag=True):
 
 
 class Ready(msgspec.Struct, tag=True):
-    """The host waits for `Attach`."""
+    """The host waits for `Attach`. `name` is its own host name, by which the run's messages call it."""
 
     python: str
     folder: str
+    name: str
 
 
 Report = Found | NotFound | Failed | Ready

@@ -144,7 +144,8 @@ class RemoteHosts:
                 is_cancelled.set()
         for host in self._hosts:
             ready = self._ready[host]
-            logger.info("%s runs %s in %s", host.text, printable(ready.python), printable(ready.folder))
+            name = host.text if ready.name == host.name else f"{host.text} ({printable(ready.name)})"
+            logger.info("%s runs %s in %s", name, printable(ready.python), printable(ready.folder))
 
     def _log_in_first(self, host: SshHost, is_cancelled: threading.Event, may_prompt: bool = False) -> None:
         script = find_python.script(self._job.remote_python, self._folder, [FIRST])

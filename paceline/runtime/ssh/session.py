@@ -44,7 +44,7 @@ def main(folder_text: str, *flags: str) -> int:
     except PacelineError as error:
         _report(Failed(type(error).__name__, error.what, error.fix))
         return 1
-    _report(Ready(sys.executable, str(folder)))
+    _report(Ready(sys.executable, str(folder), socket.gethostname()))
     attach = _read_attach()
     if attach is None:
         return 1
