@@ -84,6 +84,7 @@ def test_a_call_reads_what_an_earlier_asynchronous_one_writes():
 def test_collectives_in_callbacks_match_whenever_the_callbacks_run():
     """Rank 0 runs its callback after its second call, and rank 1 before it. Both calls have the same size."""
     world = World(2)
+    world.links[0].held = []
     world.links[1].held = []
 
     def start(group):
@@ -96,6 +97,8 @@ def test_collectives_in_callbacks_match_whenever_the_callbacks_run():
     _, late = start(world.groups[0])
     second = [dist.all_reduce(torch.full([1], 3.0), group=world.groups[0], async_op=True)]
     work, early = start(world.groups[1])
+    # Had rank 1's call ended before `then`, its callback would run in this thread, and wait for the held link for ever.
+    world.links[0].release()
     work.wait()
     while len(world.links[1].held) < 2:  # Its callback has made its call.
         pass
