@@ -92,7 +92,7 @@ def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
         print_text(plain_console(), ranks_summary(finished))
 
 
-def _job(job_file: str, sets: list[str], resume: str, devices: int) -> Job:
+def _job(job_file: str, sets: list[str], resume: str, devices: int = 1) -> Job:
     from paceline import job as jobs
     from paceline.config import values
 
