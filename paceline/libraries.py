@@ -12,7 +12,7 @@ import logging
 import pkgutil
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import CodeType
 
@@ -71,15 +71,21 @@ class Library:
 
     def require(self, names: Names) -> None:
         """Raise VersionError if one of `names` is missing."""
-        if missing := _missing(names):
+        missing = _first_few(missing_in(names))
+        if missing:
             raise VersionError(f"{self.name} {self.version} lacks {missing}, which paceline needs", self.fix)
 
-    def check(self) -> None:
-        """Raise VersionError if this version is unusable, and print one notice if it is untested."""
+    def check(self, also_missing: Sequence[str] = ()) -> None:
+        """Raise VersionError if this version is unusable, and print one notice if it is untested.
+
+        Args:
+            also_missing: Further optional names that the caller has found to be missing.
+        """
         self.require(self.required)
         wanted = {**self.optional, **(self.recent if self.release >= self.newest else {})}
         loaded = {owner: names for owner, names in wanted.items() if owner.partition(":")[0] in sys.modules}
-        if missing := _missing(loaded):
+        missing = _first_few([*missing_in(loaded), *also_missing])
+        if missing:
             _notice_once(f"{self.name} {self.version} lacks {missing}, so some scripts may fail; {self.fix}")
         elif not self.is_tested:
             _notice_once(f"{self.name} {self.version} is untested, so results may differ from one process; {self.fix}")
@@ -106,8 +112,8 @@ def checked(*libraries: Library) -> Iterator[None]:
         library.check()
 
 
-def _missing(names: Names) -> str:
-    """Return the first few names that do not exist, or "" if all do."""
+def missing_in(names: Names) -> list[str]:
+    """Return those of the names that do not exist."""
     missing = []
     for owner, members in names.items():
         found = _resolve(owner)
@@ -115,7 +121,12 @@ def _missing(names: Names) -> str:
         nested = {each.co_name for each in code.co_consts if isinstance(each, CodeType)} if code else set()
         absent = (name for name in members.split() if not hasattr(found, name) and name not in nested)
         missing += [f"{owner.rpartition(':')[2]}.{name}" for name in absent]
-    return ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
+    return missing
+
+
+def _first_few(names: Sequence[str]) -> str:
+    listed = ", ".join(names[:3])
+    return f"{listed} and {len(names) - 3} more" if len(names) > 3 else listed
 
 
 def _resolve(owner: str) -> object:
@@ -145,21 +156,8 @@ def _notice_once(text: str) -> None:
         logging.getLogger("paceline").addFilter(lambda record: record.getMessage() != text)
 
 
-TORCH = Library(
-    "torch",
-    (2, 9),
-    (2, 13),
-    optional={
-        "torch": "_foreach_copy_",
-        "torch._C": "_current_graph_task_id _disabled_torch_function_impl _is_alias_of _is_fwd_grad_enabled "
-        "_storage_Use_Count",
-        "torch.autograd": "_get_sequence_nr _is_checkpoint_valid",
-        "torch.autograd:Variable._execution_engine": "queue_callback",
-        "torch.serialization": "_open_zipfile_writer",
-        "torch:Tensor": "_backward_hooks _version",
-    },
-)
-"""`train/patches/table.py` also requires the targets of its patches."""
+TORCH = Library("torch", (2, 9), (2, 13))
+"""`torch_private.py` checks its private names, and `train/patches/table.py` the targets of the patches."""
 
 TRANSFORMERS = Library(
     "transformers",

@@ -29,10 +29,6 @@ def test_the_ranges_follow_the_declared_and_pinned_versions(library: libraries.L
     assert f"| `{library.name}` | {library.tested} |" in (ROOT / "docs/reference/versions.md").read_text()
 
 
-def test_the_pinned_torch_has_all_names() -> None:
-    libraries.TORCH.require(libraries.TORCH.optional)
-
-
 def test_an_untested_torch_gets_one_notice(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(torch, "__version__", "2.100.0a0+git1")
     for _ in range(2):
@@ -53,14 +49,6 @@ def test_a_missing_target_of_a_patch_is_named_before_anything_is_patched(monkeyp
     assert torch.save is save
     with table.applied(enabled=False):
         pass
-
-
-def test_a_name_that_few_scripts_need_only_warns(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.delattr(torch.autograd, "_is_checkpoint_valid")
-    libraries.TORCH.check()
-    assert "lacks torch.autograd._is_checkpoint_valid" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("owner", ["torch.moved:Optimizer", "torch.optim:Renamed", "torch.moved"])

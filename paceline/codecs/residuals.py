@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from paceline.codecs.sums import RESIDUAL_DTYPE
+from paceline.torch_private import foreach_mul
 
 Key = tuple[int, int]
 """The index of a tensor or a bucket, and the number of its slice."""
@@ -65,7 +65,7 @@ class Residuals:
         for residuals in (self._committed, self._pending):
             for device in {each.device for each in residuals.values()}:
                 keys = [key for key, each in residuals.items() if each.device == device]
-                kept = torch._foreach_mul([residuals[key] for key in keys], condition.to(device, RESIDUAL_DTYPE))
+                kept = foreach_mul([residuals[key] for key in keys], condition.to(device, RESIDUAL_DTYPE))
                 residuals.update(zip(keys, kept, strict=True))
 
     def _take_pending(self, indices: Container[int] | None) -> dict[Key, Tensor]:
@@ -87,7 +87,7 @@ class Residuals:
         factor = scale / self._loss_scale if self._loss_scale else 0.0
         self._loss_scale = scale
         for residuals in filter(None, (self._committed, self._pending)):
-            residuals.update(zip(list(residuals), torch._foreach_mul(list(residuals.values()), factor), strict=True))
+            residuals.update(zip(list(residuals), foreach_mul(list(residuals.values()), factor), strict=True))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from paceline.codecs.core import Codec, Form, parse
 from paceline.codecs.half import DTYPES, Half
 from paceline.codecs.quantization import TINY, Blockwise, Int2, Quantized
 from paceline.errors import FrameError
+from paceline.torch_private import foreach_copy_
 
 RESIDUAL_DTYPE = torch.bfloat16
 """It has the range of float32, and rounds a residual by far less than a codec rounds the gradient."""
@@ -133,7 +134,7 @@ def decode_terms(codec: Codec, payload: Tensor, terms: Sequence[Tensor]) -> None
         kernels.decode_terms(payload, numel // codec.size, codec.size, codec.bits, terms)
     else:
         decoded = split(codec, decode(codec, payload, numel), lengths)
-        torch._foreach_copy_(list(terms), list(map(Tensor.view_as, decoded, terms)))
+        foreach_copy_(list(terms), list(map(Tensor.view_as, decoded, terms)))
 
 
 def _has_kernel(codec: Codec, terms: Sequence[Tensor]) -> bool:

@@ -22,6 +22,7 @@ from paceline.distributed.process_group import BACKEND, LinkGroup
 from paceline.distributed.runner import Runner
 from paceline.distributed.store import LinkStore
 from paceline.errors import ScriptError
+from paceline.torch_private import NEW_GROUP_FUNCTION, check_torch, process_groups
 
 OWN_PROCESSES_FIX = (
     "let the program read RANK and WORLD_SIZE, as under torchrun. If the command is a wrapper that calls torchrun or "
@@ -42,6 +43,7 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
     Args:
         connect: Returns the process's one connection. Its first call waits for the other ranks, up to the timeout.
     """
+    check_torch()
 
     def create_group(options: Any, _backend_options: Any) -> LinkGroup:
         ranks = options.global_ranks_in_group or range(world_size)
@@ -61,7 +63,7 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
         check_place(*_named_place(url, named_rank, named_size))
         yield connect(timeout).store, rank, world_size
 
-    new_group = distributed_c10d._new_process_group_helper
+    new_group = getattr(distributed_c10d, NEW_GROUP_FUNCTION)
     signature = inspect.signature(new_group)
 
     @functools.wraps(new_group)
@@ -76,10 +78,10 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
         group, store = new_group(**given | {"backend": dist.Backend(BACKEND), "device_id": None})
         if isinstance(group, LinkGroup):
             # Programs choose their tensors' device by `get_backend()`, so it keeps the name that they have given.
-            distributed_c10d._world.pg_map[group] = named, store
+            process_groups()[group] = named, store
         return group, store
 
-    vars(distributed_c10d).update(rendezvous=rendezvous, _new_process_group_helper=new_link_group)
+    vars(distributed_c10d).update({"rendezvous": rendezvous, NEW_GROUP_FUNCTION: new_link_group})
 
 
 def _named_place(url: str, rank: int, world_size: int) -> tuple[int, int]:

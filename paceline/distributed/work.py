@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paceline.distributed.collectives import CollectiveError
+from paceline.torch_private import disable_compiler, is_in_backward, queue_callback
 
 Class = TypeVar("Class", bound=type)
 
@@ -30,7 +31,7 @@ def never_compiled(cls: Class) -> Class:
     """
     for name, member in list(vars(cls).items()):
         if inspect.isfunction(member) and not name.startswith("__") and hasattr(cls.__base__, name):
-            setattr(cls, name, torch._disable_dynamo(member))
+            setattr(cls, name, disable_compiler(member))
     return cls
 
 
@@ -144,7 +145,7 @@ class Work(dist.Work):
 
     def get_future(self) -> Future:
         if is_in_backward_pass():  # DDP waits for its futures in C++ code, right after the pass.
-            torch.autograd.Variable._execution_engine.queue_callback(self._on_wait)
+            queue_callback(self._on_wait)
         return self._future
 
     def is_completed(self) -> bool:
@@ -171,4 +172,4 @@ class Work(dist.Work):
 
 def is_in_backward_pass() -> bool:
     """Return whether autograd has called the current code."""
-    return torch._C._current_graph_task_id() != -1
+    return is_in_backward()

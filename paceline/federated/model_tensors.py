@@ -16,6 +16,13 @@ from paceline.log import notice
 from paceline.model.sparse.embedding import Embedding
 from paceline.model.tensor_bytes import dtype_name
 from paceline.model.tensor_hashes import digest_of
+from paceline.torch_private import (
+    non_persistent_buffers,
+    own_buffers,
+    own_modules,
+    own_parameters,
+    state_dict_pre_hooks,
+)
 
 WRAPPED = (["_orig_mod"], ["_module"])
 """The children of the wrappers of `torch.compile` and Opacus, which are left out of names."""
@@ -39,7 +46,7 @@ class ModelTensors:
 
     def __init__(self, model: nn.Module, local_layers: Sequence[str] = (), sent: Collection[str] = ()) -> None:
         self.model = model
-        if model._state_dict_pre_hooks:  # Such hooks bring the weights up to date, as for a Keras model.
+        if state_dict_pre_hooks(model):  # Such hooks bring the weights up to date, as for a Keras model.
             model.state_dict()
         self._modules = list(_named_modules(model))
         self.all = dict(_named_tensors(self._modules))
@@ -106,7 +113,9 @@ class ModelTensors:
 
     def _warn_of_shared_statistics(self, local: Collection[int]) -> None:
         """Warn if only some layers of a kind are local, as when "*.bn*" misses a ResNet's `downsample.1`."""
-        means = [(prefix, each, each._buffers.get("running_mean")) for prefix, each in self._modules if each._buffers]
+        means = [
+            (prefix, each, own_buffers(each).get("running_mean")) for prefix, each in self._modules if own_buffers(each)
+        ]
         for kind in ("BatchNorm", "InstanceNorm"):
             pattern = BY_TYPE + kind
             layers = {name: mean for name, each, mean in means if mean is not None and _has_type(each, pattern)}
@@ -154,8 +163,8 @@ def _named_modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, n
     if isinstance(module, Embedding):
         raise ModelError("paceline.nn.Embedding needs parameter servers", "use torch.nn.Embedding in a federation")
     yield prefix, module
-    is_wrapper = isinstance(module, nn.DataParallel) or list(module._modules) in WRAPPED
-    for name, child in module._modules.items():
+    is_wrapper = isinstance(module, nn.DataParallel) or list(own_modules(module)) in WRAPPED
+    for name, child in own_modules(module).items():
         if child is not None:
             yield from _named_modules(child, prefix if is_wrapper else f"{prefix}{name}.")
 
@@ -163,10 +172,10 @@ def _named_modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, n
 def _named_tensors(modules: Iterable[tuple[str, nn.Module]]) -> Iterator[tuple[str, Tensor]]:
     """Yield the parameters and persistent buffers. A simulation cannot afford `state_dict` for each client."""
     for prefix, module in modules:
-        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
-            if nn.parameter.is_lazy(tensor):  # type: ignore[arg-type]
+        for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items()):
+            if nn.parameter.is_lazy(tensor):
                 raise ModelError(f"{prefix}{name} is not initialized", "call the model once before prepare()")
-            if tensor is not None and name not in module._non_persistent_buffers_set:
+            if tensor is not None and name not in non_persistent_buffers(module):
                 yield prefix + name, tensor
 
 
@@ -183,5 +192,5 @@ def _is_subclass(kind: type, pattern: str) -> bool:
 
 def _is_replaced(module: nn.Module) -> bool:
     """Return whether this is PEFT's wrapper of a module to save, and calls a copy in place of the original."""
-    saved = module._modules.get("modules_to_save")
+    saved = own_modules(module).get("modules_to_save")
     return isinstance(saved, nn.ModuleDict) and any(name in saved for name in getattr(module, "active_adapters", ()))

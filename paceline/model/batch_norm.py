@@ -11,8 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
+
+from paceline.torch_private import BatchNormBase
 
 Gather = Callable[[str, Tensor], Sequence[Tensor]]
 """Takes the name of an exchange and a float64 vector on the CPU. Returns every process's vector, in a fixed order."""
@@ -44,7 +45,7 @@ class Statistics(NamedTuple):
 
 def all_layers(model: nn.Module) -> list[nn.Module]:
     """Return the model's batch norm layers. Those of timm derive from PyTorch's."""
-    return [each for each in model.modules() if isinstance(each, _BatchNorm)]
+    return [each for each in model.modules() if isinstance(each, BatchNormBase)]
 
 
 def training_layers(model: nn.Module) -> list[nn.Module]:

@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+
+from paceline.torch_private import DisableTorchFunctionSubclass, tree_map_only
 
 PROPERTIES = ("shape", "dtype", "device", "layout", "ndim", "nbytes", "itemsize", "is_meta", "is_cpu", "requires_grad")
 METHODS = (
@@ -34,7 +35,7 @@ class DeferredTensor(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in WITHOUT_VALUES:
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 return func(*args, **(kwargs or {}))
         read_args, kwargs = tree_map_only(cls, cls._values_now, (args, kwargs or {}))
         if func is Tensor.data_ptr:  # The caller expects the address to last as long as this tensor.

@@ -14,6 +14,7 @@ from paceline.model.layout import ITEMSIZES
 from paceline.model.optimizers.introspection import entries, is_scalar
 from paceline.model.spec import ALL_OPTIMIZERS, FROZEN, BufferSpec, ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import dtype_name
+from paceline.torch_private import non_persistent_buffers
 
 # Each element's update depends on that element's own history alone. Exact classes: a subclass may do otherwise.
 ELEMENTWISE = {
@@ -141,7 +142,7 @@ def persistent_buffers(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     seen = set()
     for prefix, module in model.named_modules():
         for name, buffer in module.named_buffers(recurse=False):
-            if name not in module._non_persistent_buffers_set and id(buffer) not in seen:
+            if name not in non_persistent_buffers(module) and id(buffer) not in seen:
                 seen.add(id(buffer))
                 yield (f"{prefix}.{name}" if prefix else name), buffer
 

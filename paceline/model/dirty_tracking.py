@@ -15,8 +15,9 @@ import xxhash
 from torch import Tensor, nn
 
 from paceline.model.tensor_bytes import as_bytes, same_bytes
+from paceline.torch_private import DisableTorchFunction, TensorBase, own_buffers, version_of, version_or_zero
 
-PLAIN_DATA: Any = vars(torch._C.TensorBase)["data"]
+PLAIN_DATA: Any = vars(TensorBase)["data"]
 
 WINDOW = 16_384
 """The number of elements that each step checks for untracked writes."""
@@ -70,7 +71,7 @@ def on_numpy(tensor: Tensor) -> None:
         if alias is None or not address:
             return
         # The entry may be of a weight that has moved. A trial would take this look at it for a kernel's access.
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             is_tracked = alias.values.data_ptr() == address
         if is_tracked:
             alias.check_exposed()
@@ -139,11 +140,11 @@ class DirtyTracker:
         alias = self._aliases[index]
         if alias.exposed_hash is not None:
             alias.check_exposed()
-        return parameter.data_ptr(), parameter._version, alias.values._version, alias.writes
+        return parameter.data_ptr(), version_of(parameter), version_of(alias.values), alias.writes
 
     def _buffer_stamp(self, index: int) -> WriteStamp:
         buffer = self._buffers[index]()
-        return () if buffer is None else (id(buffer), buffer._version)
+        return () if buffer is None else (id(buffer), version_of(buffer))
 
 
 class BufferWrites:
@@ -165,14 +166,14 @@ class BufferWrites:
     def buffer(self, name: str) -> Tensor | None:
         """Return the buffer as it is now, or None if it was removed."""
         module, key = self._owners[name]
-        return module._buffers.get(key)
+        return own_buffers(module).get(key)
 
     def take(self) -> list[str]:
         """Return the names of the buffers that were written since the last call."""
         written = []
         for name in self._owners:
             if (buffer := self.buffer(name)) is not None:
-                seen, version = self._seen.get(name), 0 if buffer.is_inference() else buffer._version
+                seen, version = self._seen.get(name), version_or_zero(buffer)
                 if seen is None or seen[0]() is not buffer or seen[1] != version:
                     self._seen[name] = ref(buffer), version
                     written.append(name)

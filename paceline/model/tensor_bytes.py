@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from paceline.errors import FrameError
 from paceline.model.layout import ITEMSIZES
 from paceline.posix import libc
+from paceline.torch_private import post_accumulate_grad_hooks
 
 _memcmp = libc.memcmp
 _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
@@ -108,7 +109,7 @@ def is_own_hook(hook: object) -> bool:
 def remove_gradient_hooks(parameters: Sequence[nn.Parameter]) -> None:
     """Undo `on_gradient`, so that a backward pass after the run does not try to send gradients."""
     for parameter in parameters:
-        hooks = parameter._post_accumulate_grad_hooks or {}
+        hooks = post_accumulate_grad_hooks(parameter) or {}
         for key in [key for key, hook in hooks.items() if is_own_hook(hook)]:
             del hooks[key]
 

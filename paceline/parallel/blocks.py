@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain, compress, filterfalse
-from operator import attrgetter, methodcaller
+from operator import methodcaller
 from typing import Any
 
 from torch import nn
 
 from paceline.errors import ModelError, nearest
+from paceline.torch_private import get_module_hooks, get_modules, own_modules
 
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.Sequential)
-
-_hook_tables = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 
 
 def find_block_lists(model: nn.Module, names: str | Sequence[str] | None = ()) -> list[dict[str, nn.Module]]:
@@ -77,7 +76,9 @@ def _named_blocks(model: nn.Module, names: Sequence[str]) -> dict[str, nn.Module
 
 def _children(module: nn.Module, path: str) -> dict[str, nn.Module]:
     """Unlike `named_children`, list a module that is used twice under both names."""
-    return {f"{path}.{name}" if path else name: child for name, child in module._modules.items() if child is not None}
+    return {
+        f"{path}.{name}" if path else name: child for name, child in own_modules(module).items() if child is not None
+    }
 
 
 def _is_repeated(blocks: dict[str, nn.Module]) -> bool:
@@ -94,7 +95,7 @@ def all_modules(model: nn.Module) -> list[nn.Module]:
     level = {model: None}
     while level:
         found.update(level)
-        tables = filter(None, map(attrgetter("_modules"), level))
+        tables = filter(None, map(get_modules, level))
         children = chain.from_iterable(map(methodcaller("values"), tables))
         level = dict.fromkeys(filterfalse(found.__contains__, children))
     return list(found)[1:]
@@ -102,7 +103,7 @@ def all_modules(model: nn.Module) -> list[nn.Module]:
 
 def describe_hooks(modules: Sequence[nn.Module]) -> Hashable:
     """Identify these modules' hooks by their code, because some libraries add another copy of one in every step."""
-    tables = list(chain.from_iterable(map(_hook_tables, modules)))
+    tables = list(chain.from_iterable(map(get_module_hooks, modules)))
     return frozenset(
         (index, getattr(hook, "__code__", type(hook)))
         for index in compress(range(len(tables)), tables)

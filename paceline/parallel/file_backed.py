@@ -16,6 +16,7 @@ from paceline.errors import SaveError
 from paceline.log import notice
 from paceline.model import scratch
 from paceline.parallel import quantized
+from paceline.torch_private import address_of, storage_use_count
 
 SEQUENTIAL_LOAD = "HF_DEACTIVATE_ASYNC_LOAD"
 """Without this variable, the threads of `from_pretrained` cast most of a model before it is assigned."""
@@ -98,7 +99,7 @@ def _is_movable(parameter: nn.Parameter) -> bool:
 
 
 def _users(tensor: torch.Tensor) -> int:
-    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
+    return int(storage_use_count(address_of(tensor.untyped_storage())))
 
 
 def _move_to_file(parameter: nn.Parameter) -> None:

@@ -13,7 +13,8 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from paceline.torch_private import TorchDispatchMode, is_forward_grad_enabled, schema_of
 
 _ALLOCATIONS = frozenset({"empty", "empty_strided", "zeros", "ones", "full"})
 _EXPORTS = frozenset({"numpy", "tolist", "__array__", "__dlpack__"})
@@ -72,7 +73,7 @@ def operator_name(func: Any) -> str:
 
 
 def named_arguments(func: Any, args: Any, kwargs: dict[str, Any]) -> dict[str, Any]:
-    names = [] if is_higher_order(func) else [each.name for each in func._schema.arguments]
+    names = [] if is_higher_order(func) else [each.name for each in schema_of(func).arguments]
     return dict(zip(names, args, strict=False)) | kwargs
 
 
@@ -98,4 +99,4 @@ def is_storage_operation(func: Any, args: Any) -> bool:
 
 def is_in_custom_function() -> bool:
     """Return whether the `forward` of a `torch.autograd.Function` is running, which turns forward-mode AD off."""
-    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+    return not is_forward_grad_enabled() and not torch.is_inference_mode_enabled()

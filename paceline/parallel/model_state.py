@@ -23,6 +23,7 @@ from paceline.model.random_states import generator_setter, generator_state, glob
 from paceline.parallel.quantized import named_scales
 from paceline.parallel.script_code import NEVER_ENTERED, global_names, is_entered, is_script, nested_code, package_of
 from paceline.parallel.value_comparison import ValueComparison
+from paceline.torch_private import own_buffers, own_parameters
 
 SMALL_ELEMENTS = 2**16
 """A larger tensor, such as a causal mask, is too slow to copy for each pass."""
@@ -232,7 +233,7 @@ class ModelState:
 
     def read_numbers(self) -> dict[tuple[str, int], float]:
         """Return the present numbers and scalar tensors in attributes, dicts and variables, by name and place."""
-        buffers = {id(each._buffers) for each in self.modules}
+        buffers = {id(own_buffers(each)) for each in self.modules}
         containers = (*(live for live, _ in self._containers), *self._empty)
         tables = [each for each in containers if isinstance(each, dict) and id(each) not in buffers]
         values = {(str(key), id(table)): value for table in tables for key, value in dict.items(table)}
@@ -253,7 +254,7 @@ class ModelState:
             elif not _has_items(container, saved):
                 _fill(container, saved)
         for (module, name), buffer in self._buffers.items():  # The table of a TorchScript module is no dict.
-            module._buffers[name] = replacements.get(id(buffer), buffer)
+            own_buffers(module)[name] = replacements.get(id(buffer), buffer)
         for table, is_none in self._parameter_names:
             for name in table.keys() - is_none.keys():
                 dict.__delitem__(table, name)
@@ -272,12 +273,12 @@ class ModelState:
                 continue
             seen.add(id(value))
             if isinstance(value, nn.Module):
-                if isinstance(table := value._parameters, dict):
+                if isinstance(table := own_parameters(value), dict):
                     seen.add(id(table))
                     self._parameter_names.append((table, {name: each is None for name, each in dict.items(table)}))
                     for parameter in filter(_has_own_class, dict.values(table)):
                         pending += self._keep_attributes(parameter)
-                for key, buffer in value._buffers.items():
+                for key, buffer in own_buffers(value).items():
                     if buffer is not None:
                         self._buffers[value, key] = buffer
                 pending += self._keep_attributes(value)

@@ -11,6 +11,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from paceline.model.tensor_bytes import is_own_hook
+from paceline.torch_private import are_functorch_transforms_active, pad_packed_sequence, version_or_zero
 
 CLASS_LOSSES = {functional.cross_entropy, functional.nll_loss}
 ELEMENT_MEANS = {
@@ -80,9 +81,9 @@ class PassObserver(TorchFunctionMode):
             self.backward_coupling = "the forward pass registers a gradient hook, which must see the whole batch"
         elif func is functional.embedding and kwargs.get("scale_grad_by_freq") and result.requires_grad:
             self.backward_coupling = "an embedding scales its gradient by the frequencies in the batch"
-        elif func is torch._pad_packed_sequence:
+        elif func is pad_packed_sequence:
             self.reads.append(result[0].numel() // len(result[1]))
-        if type(result) is not Tensor or result.ndim or not args or torch._C._are_functorch_transforms_active():
+        if type(result) is not Tensor or result.ndim or not args or are_functorch_transforms_active():
             return result
         if any(operands):
             terms = _combined(func, args, operands) if not kwargs or func in CASTS else []
@@ -142,4 +143,4 @@ def _is_floor(args: Any, kwargs: dict[str, Any]) -> bool:
 
 
 def _version(tensor: Tensor) -> int:
-    return 0 if tensor.is_inference() else int(tensor._version)
+    return version_or_zero(tensor)

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_flatten, tree_unflatten
 from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import ModelError
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.fast_path import avoid_fast_path
 from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.torch_private import is_in_backward, tree_flatten, tree_unflatten
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 HALF = tuple(DTYPES.values())
@@ -104,7 +104,7 @@ class _Autocast(ForwardWrapper):
     def _needs_autocast(self, device: str) -> bool:
         is_enabled = torch.is_autocast_enabled(device)
         if not torch.compiler.is_compiling():
-            if torch._C._current_graph_task_id() != -1:
+            if is_in_backward():
                 # A checkpoint repeats the call during backward, and has restored the autocast state around it.
                 return self._is_entry_point and not is_enabled
             self._is_entry_point = True

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.torch_private import own_parameters
 
 
 def keep_formats(model: nn.Module) -> None:
@@ -120,4 +121,4 @@ def _int8_owners(layer: nn.Module) -> dict[str, Any]:
 
 def _weight(layer: nn.Module) -> Tensor | None:
     """Return the weight that the layer computes with, and not the script's stand-in. TorchScript's table is no dict."""
-    return dict.get(layer._parameters, "weight") if isinstance(layer._parameters, dict) else None
+    return dict.get(own_parameters(layer), "weight") if isinstance(own_parameters(layer), dict) else None

@@ -15,6 +15,7 @@ from paceline.errors import OptimizerError
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.introspection import states
 from paceline.parallel.shards import ParameterShard
+from paceline.torch_private import make_subclass, own_parameters
 
 
 @dataclass(eq=False)
@@ -34,14 +35,14 @@ class Slot:
     def parameter(self) -> nn.Parameter:
         """The object that the model holds now."""
         module, key = self.owners[0]
-        found = dict.__getitem__(module._parameters, key)  # not the script's stand-in
+        found = dict.__getitem__(own_parameters(module), key)  # not the script's stand-in
         assert found is not None
         return found
 
     @parameter.setter
     def parameter(self, new: nn.Parameter) -> None:
         for module, key in self.owners:
-            module._parameters[key] = new
+            own_parameters(module)[key] = new
 
     def materialize(self, device: torch.device, is_sharded: bool = False) -> None:
         """Cast and move the parameter, and detach it from a mapped file unless FSDP is about to copy its shard."""
@@ -58,7 +59,7 @@ class Slot:
     def replace_original(self) -> None:
         """Move the values to a new parameter, so that the script's object is free to stand in for the whole tensor."""
         original = self.original
-        self.parameter = Tensor._make_subclass(type(original), original.detach(), original.requires_grad)
+        self.parameter = make_subclass(type(original), original.detach(), original.requires_grad)
         vars(self.parameter).update(vars(original))
         original.data = original.new_empty(0)
 

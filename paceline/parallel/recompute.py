@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import ModelError
@@ -21,6 +20,7 @@ from paceline.model.sparse.embedding import Embedding
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.model_state import ModelState
+from paceline.torch_private import tree_leaves, version_of
 
 
 def apply_recompute(model: nn.Module, every: int, names: str | Sequence[str] | None = ()) -> None:
@@ -124,7 +124,7 @@ class _WithoutCache(ForwardWrapper):
 
 
 def _versions(tensors: Sequence[Tensor]) -> list[int]:
-    return [tensor._version for tensor in tensors if not tensor.is_inference()]
+    return [version_of(tensor) for tensor in tensors if not tensor.is_inference()]
 
 
 def _is_immutable(value: Any) -> bool:

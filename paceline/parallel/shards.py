@@ -21,6 +21,7 @@ from paceline.model.tensor_bytes import dtype_name, flat
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.region import Region
+from paceline.torch_private import local_shard_of
 
 Result = TypeVar("Result")
 
@@ -30,7 +31,7 @@ NEW_MODEL = "load model.state_dict() into a new model, and change that one"
 
 def to_local(tensor: Tensor) -> Tensor:
     """Return this rank's elements as a plain, detached tensor that shares their memory."""
-    return Tensor.detach(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)
+    return Tensor.detach(local_shard_of(tensor) if isinstance(tensor, DTensor) else tensor)
 
 
 def wrap_like(like: Tensor, local: Tensor) -> Tensor:

@@ -23,6 +23,7 @@ from paceline.parallel.spare_weights import SpareWeights
 from paceline.parallel.state_stream import StateStream
 from paceline.parallel.whole.parameter import WholeParameter
 from paceline.parallel.whole.state_entry import entry_for
+from paceline.torch_private import own_buffers, own_parameters, state_dict_hooks
 
 COPY_FIX = (
     "for a running average of the weights, call worker.average_weights(); otherwise save or copy model.state_dict(), "
@@ -41,10 +42,11 @@ class WholeStateDicts:
         self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
         for path, module in model.named_modules():
             prefix = f"{path}." if path else ""
-            keys = [key for key in (*module._parameters, *module._buffers) if prefix + key in shards]
+            keys = [key for key in (*own_parameters(module), *own_buffers(module)) if prefix + key in shards]
             if own := {key: shards[prefix + key] for key in keys}:
                 handle = module.register_state_dict_post_hook(functools.partial(self._gather, own))
-                module._state_dict_hooks.move_to_end(handle.id, last=False)  # the script's hooks get whole tensors
+                # It runs first, so that the script's hooks get whole tensors.
+                state_dict_hooks(module).move_to_end(handle.id, last=False)
                 module.register_load_state_dict_pre_hook(functools.partial(self._load, own))
             save = getattr(type(module), "save_pretrained", None)
             if save is not None and "is_main_process" in inspect.signature(save).parameters:

@@ -14,13 +14,22 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.dirty_tracking import PLAIN_DATA, aliases
 from paceline.model.random_states import python_preserved, torch_preserved
 from paceline.parallel.model_state import ModelState, is_plain, overwrite
+from paceline.torch_private import (
+    TorchDispatchMode,
+    backward_hooks,
+    disable_current_modes,
+    has_schema,
+    own_buffers,
+    own_parameters,
+    post_accumulate_grad_hooks,
+    schema_of,
+)
 
 _COMMON_ATTRIBUTES = frozenset({OrderedDict, dict, set, bool, int, type(None)})
 """Every module has many of these, and `isinstance` is slow to rule out a tensor."""
@@ -42,7 +51,7 @@ def undone(model: nn.Module, function: Callable[..., Any]) -> Iterator[Callable[
     tensors = _TensorStates(state.tensors())
 
     def reset() -> None:
-        with _disable_current_modes():
+        with disable_current_modes():
             tensors.restore()
             state.load_copy()
 
@@ -142,7 +151,7 @@ def trial_pass(
             state.load_copy()
             stack.callback(state.restore)
         if is_timed:
-            stack.enter_context(_disable_current_modes())
+            stack.enter_context(disable_current_modes())
         torch.clear_autocast_cache()  # It may hold the real weights, with the graph of an earlier pass.
         stack.callback(torch.clear_autocast_cache)  # Weights that were cast without gradients must not be reused.
         stack.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
@@ -171,7 +180,7 @@ def is_updated(now: Tensor | None, before: Tensor | None) -> bool:
 
 def _named_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     for path, module in model.named_modules():
-        for key, value in (*module._parameters.items(), *module._buffers.items(), *vars(module).items()):
+        for key, value in (*own_parameters(module).items(), *own_buffers(module).items(), *vars(module).items()):
             if type(value) not in _COMMON_ATTRIBUTES and isinstance(value, Tensor):
                 yield f"{path}.{key}".removeprefix("."), value
 
@@ -186,7 +195,7 @@ class _TensorState:
         self._tables = [dict(each or {}) for each in self._current_tables()]
 
     def _current_tables(self) -> list[Any]:
-        return [vars(self._tensor), self._tensor._backward_hooks, self._tensor._post_accumulate_grad_hooks]
+        return [vars(self._tensor), backward_hooks(self._tensor), post_accumulate_grad_hooks(self._tensor)]
 
     def restore(self) -> None:
         tensor = self._tensor
@@ -229,7 +238,7 @@ class _TensorStates(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if (schema := getattr(func, "_schema", None)) is not None and schema.is_mutable:
+        if has_schema(func) and schema_of(func).is_mutable:
             for tensor in filter(is_plain, written_tensors(func, args, kwargs)):
                 self._copies += [(each, each.clone()) for each in self._unwritten.pop(tensor.untyped_storage(), ())]
         return func(*args, **kwargs)
@@ -243,7 +252,7 @@ class _TensorStates(TorchDispatchMode):
 
 def written_tensors(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Tensor]:
     """Return the arguments that an operator changes in place."""
-    schema = func._schema.arguments if hasattr(func, "_schema") else []  # A higher-order operator has none.
+    schema = schema_of(func).arguments if has_schema(func) else []
     given = dict(zip((each.name for each in schema), args, strict=False)) | kwargs
     return trees.tensors([given.get(each.name) for each in schema if each.is_write])
 

@@ -8,9 +8,9 @@ from operator import attrgetter
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors
 
 from paceline.model.tensor_bytes import flat, same_bytes
+from paceline.torch_private import flatten_dense_tensors
 
 CHUNK_BYTES = 16 << 20
 """Tensors are joined up to this size, so that one kernel compares many."""
@@ -77,6 +77,6 @@ def _differing(chunks: Sequence[Chunk]) -> list[Chunk]:
 
 
 def _joined_bytes(tensors: list[Tensor]) -> Tensor:
-    values = flat(_flatten_dense_tensors(tensors))
+    values = flat(flatten_dense_tensors(tensors))
     # With fewer than two elements, any stride counts as contiguous.
     return values.as_strided(values.shape, (1,)).view(torch.uint8)

@@ -23,6 +23,7 @@ from paceline.parallel import quantized
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.free_memory import free_bytes
+from paceline.torch_private import CONVERT_METHOD, convert_tensors, own_parameters, set_own_parameters
 
 MAX_LOAD = 0.85
 """Weights fit on a device if they take at most this share of its free memory."""
@@ -117,7 +118,9 @@ def _blocks_to_hold(model: nn.Module, device: torch.device) -> list[nn.Module]:
         for block in blocks
         if _on_host(block)
         and all(each is not first for each in block.parameters())
-        and not any("_apply" in vars(each) or isinstance(each, torch.jit.ScriptModule) for each in block.modules())
+        and not any(
+            CONVERT_METHOD in vars(each) or isinstance(each, torch.jit.ScriptModule) for each in block.modules()
+        )
     ]
 
 
@@ -135,7 +138,7 @@ class _WaitingBlock(ForwardWrapper):
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         super().__init__(module)
         self._destination = _Destination(device)
-        vars(module)["_apply"] = functools.partial(_convert_on_host, module, self._destination)
+        vars(module)[CONVERT_METHOD] = functools.partial(_convert_on_host, module, self._destination)
 
     @torch.compiler.disable
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -167,19 +170,19 @@ class _WaitingBlock(ForwardWrapper):
     def remove(self) -> None:
         self.stop_watching()
         self._destination.is_waiting = False
-        vars(self.module).pop("_apply", None)
+        vars(self.module).pop(CONVERT_METHOD, None)
         if vars(self.module).get("forward") is self:
             super().remove()
 
     def watch(self) -> None:
         """Move the block for good as soon as one of its weights is read."""
         for layer in self.module.modules():
-            layer._parameters = _WatchedParameters(layer._parameters, self._arrive)
+            set_own_parameters(layer, _WatchedParameters(own_parameters(layer), self._arrive))
 
     def stop_watching(self) -> None:
         for layer in self.module.modules():
-            if isinstance(layer._parameters, _WatchedParameters):
-                layer._parameters = dict(dict.items(layer._parameters))
+            if isinstance(own_parameters(layer), _WatchedParameters):
+                set_own_parameters(layer, dict(dict.items(own_parameters(layer))))
 
     def _arrive(self) -> None:
         self.remove()
@@ -208,7 +211,7 @@ def _convert_on_host(
         sample = fn(torch.empty(0, dtype=tensor.dtype, device="cpu"))
         return tensor.data.to(sample.dtype) if sample.device.type == destination.device.type else fn(tensor)
 
-    return type(block)._apply(block, convert, recurse)
+    return convert_tensors(block, convert, recurse)
 
 
 class _WatchedParameters(dict[str, Any]):

@@ -95,9 +95,9 @@ def _plan(job: Job, profile: Profile, spec: ModelSpec, batch: int) -> LocalPlan:
 
 def _model(target: str, optimizer: str) -> tuple[ModelSpec, int]:
     """Return the model's spec and batch size without allocating its weights."""
-    from torch._subclasses.fake_tensor import FakeTensorMode
 
     from paceline.plan.measure.model_step import build
+    from paceline.torch_private import FakeTensorMode
 
     if ":" not in target:
         raise JobError(

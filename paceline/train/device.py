@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 import torch
 
@@ -13,6 +12,7 @@ from paceline.errors import JobError
 from paceline.log import notice
 from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
+from paceline.torch_private import call_at_start, starts_lazily
 
 VARIABLE = "PACELINE_DEVICE"
 """With the value "cpu", paceline chooses no accelerator. Unlike `CUDA_VISIBLE_DEVICES`, it also works for MPS."""
@@ -66,11 +66,11 @@ def assign_device(local_rank: int) -> None:
     _assigned = local_rank
     if local_rank and (kind := torch.accelerator.current_accelerator()) is not None:
         backend = torch.get_device_module(kind)
-        if not _starts_lazily(backend):
+        if not starts_lazily(backend):
             if torch.accelerator.device_count() > 1:
                 select_device(local_rank)
         elif not backend.is_initialized() or not (backend.current_device() or backend.memory_allocated()):
-            backend._lazy_call(lambda: select_device(local_rank))
+            call_at_start(backend, lambda: select_device(local_rank))
     for listener in _listeners:
         listener(local_rank)
 
@@ -109,11 +109,6 @@ def misplaced_tensor_fix(error: BaseException, device: torch.device) -> str:
         f"prepare() has put the split model on {device}: move each batch with .to(worker.device) and results back with "
         f".cpu(), or set {VARIABLE}=cpu to train on the CPU"
     )
-
-
-def _starts_lazily(backend: Any) -> bool:
-    """Return whether PyTorch can queue a call until it starts this backend, as it does in CUDA and XPU builds."""
-    return hasattr(backend, "_lazy_call") and getattr(backend, "_is_compiled", lambda: False)()
 
 
 def _is_cpu_only() -> bool:

@@ -29,6 +29,7 @@ from paceline.parallel.precision import apply_autocast, widen
 from paceline.parallel.quantized import keep_formats
 from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
+from paceline.torch_private import STEP_PRE_HOOKS
 from paceline.train.checks.averaged_buffers import BlendedMaskCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
@@ -307,7 +308,7 @@ class Preparation:
         if not job.patch_torch:
             UnpatchedChecks(self._context, stepper.clipper, prepared)
             for optimizer in self._optimizers:
-                if "_optimizer_step_pre_hooks" in vars(optimizer):  # some wrappers never call Optimizer.__init__
+                if STEP_PRE_HOOKS in vars(optimizer):  # some wrappers never call Optimizer.__init__
                     cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))
 
     def _watch_gradients(self, prepared: Sequence[PreparedOptimizer]) -> None:

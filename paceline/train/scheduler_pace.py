@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from paceline.torch_private import is_in_initial_step
+
 
 @dataclass(slots=True)
 class Counts:
@@ -77,7 +79,7 @@ class SchedulerPace(threading.local):
 
     def step(self, scheduler: Any, step: Callable[[], None]) -> None:
         """Handle the script's call of a scheduler."""
-        if not self.share or self._is_bypassed or scheduler._is_initial:  # schedulers can be nested
+        if not self.share or self._is_bypassed or is_in_initial_step(scheduler):  # schedulers can be nested
             step()
             return
         if self._is_muted:

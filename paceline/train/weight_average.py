@@ -13,6 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from paceline.errors import ModelError, SaveError, ScriptError
 from paceline.model.dirty_tracking import PLAIN_DATA, aliases
 from paceline.model.sparse.embedding import refuse_embeddings
+from paceline.torch_private import non_persistent_buffers, own_buffers
 
 
 class WeightAverage:
@@ -39,7 +40,7 @@ class WeightAverage:
         self._buffers: dict[str, tuple[nn.Module, str]] = {}
         for name, buffer in model.named_buffers(remove_duplicate=False):
             path, _, key = name.rpartition(".")
-            if key not in (module := model.get_submodule(path))._non_persistent_buffers_set:
+            if key not in non_persistent_buffers(module := model.get_submodule(path)):
                 self._names[name] = first.setdefault(id(buffer), name)
                 self._buffers.setdefault(self._names[name], (module, key))
         self._averages: dict[str, Tensor] = {}
@@ -114,7 +115,7 @@ class WeightAverage:
                 PLAIN_DATA.__set__(parameter, self._averages[name])
                 self._averages[name] = own
             for name, (module, key) in self._buffers.items():
-                self._averages[name], module._buffers[key] = getattr(module, key), self._averages[name]
+                self._averages[name], own_buffers(module)[key] = getattr(module, key), self._averages[name]
 
         self._wait()
         tracked = {id(each): aliases.pop(id(each)) for each in self._parameters.values() if id(each) in aliases}

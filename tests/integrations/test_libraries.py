@@ -73,7 +73,7 @@ def test_every_private_override_is_listed() -> None:
 
 
 def test_every_private_name_of_a_library_is_listed() -> None:
-    used, own = set(), {"_C", "_exit", "_replace", "_passes"}  # of torch, the standard library and paceline
+    used, own = set(), {"_exit", "_replace", "_passes"}  # of the standard library and paceline
     for node in (node for file in FOLDER.rglob("*.py") for node in ast.walk(ast.parse(file.read_text()))):
         match node:
             case ast.Attribute(value=ast.Call(func=ast.Name("super")), attr=name):

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import paceline
-from paceline import libraries
+from paceline import libraries, torch_private
 from paceline.comm.transport import shared_memory
 
 ROOT = Path(__file__).parents[2]
@@ -39,7 +39,7 @@ def test_the_environment_is_the_declared_one():
     assert f"Programming Language :: Python :: {sysconfig.get_python_version()}" in project["classifiers"]
     assert Path(paceline.__file__).is_relative_to(sysconfig.get_path("purelib"))
     assert shared_memory.is_available() or sys.platform != "linux"
-    libraries.TORCH.require(libraries.TORCH.optional)
+    assert torch_private.missing_names() == []
 
 
 def test_the_loop_of_the_guide(shell):

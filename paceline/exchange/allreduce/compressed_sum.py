@@ -21,6 +21,7 @@ from torch import Tensor
 from paceline.codecs import Codec, sums
 from paceline.codecs.residuals import Residuals
 from paceline.exchange.groups.base import PeerGroup
+from paceline.torch_private import foreach_copy_
 
 
 class Term(NamedTuple):
@@ -120,7 +121,7 @@ class CompressedSum:
             self._store(bucket, torch.cat([sums.decode(self._codec, each, len(bucket.own)) for each in payloads]))
         for gradients, total in self._exact:
             total.mul_(1 / sum(weights))
-            torch._foreach_copy_(list(gradients), total.split([len(each) for each in gradients]))
+            foreach_copy_(list(gradients), total.split([len(each) for each in gradients]))
 
     def _send_slices(self, shares: Sequence[float]) -> None:
         rank = self._group.rank
@@ -163,7 +164,7 @@ class CompressedSum:
 
     def _store(self, bucket: SentBucket, average: Tensor) -> None:
         gradients = [term.values for term in bucket.terms]
-        torch._foreach_copy_(gradients, self._split(average, gradients))
+        foreach_copy_(gradients, self._split(average, gradients))
         residuals = zip(bucket.terms, self._split(bucket.residual, gradients), strict=True)
         self._residuals.propose({(term.key, 0): residual for term, residual in residuals if term.is_present})
 

@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from paceline.model import dirty_tracking
 from paceline.model.tensor_bytes import flat, same_bytes
+from paceline.torch_private import address_of, storage_use_count, version_of
 
 UNSHARED = 2
 """The use count of a storage that has one tensor, including the reference of the query."""
@@ -24,7 +25,7 @@ class SentGradient:
 
     def __init__(self, gradient: Tensor, copy: Tensor | None = None, start: int = 0) -> None:
         self.gradient = gradient  # kept, so that no other tensor gets its identity
-        self._version = gradient._version
+        self._version = version_of(gradient)
         self._copy, self._start = copy, start
 
     def keep(self) -> None:
@@ -33,7 +34,7 @@ class SentGradient:
             self._copy = flat(self.gradient).clone()
 
     def is_changed(self, now: Tensor | None) -> bool:
-        if now is not self.gradient or now._version != self._version:
+        if now is not self.gradient or version_of(now) != self._version:
             return True
         if (copy := self._copy) is None:
             return False
@@ -55,7 +56,7 @@ class SentGradients:
 
     def record(self, index: int, gradient: Tensor) -> None:
         sent = self._sent[index] = SentGradient(gradient)
-        if not dirty_tracking.is_access_reported or torch._C._storage_Use_Count(_memory(gradient)) > UNSHARED:
+        if not dirty_tracking.is_access_reported or storage_use_count(_memory(gradient)) > UNSHARED:
             sent.keep()
         else:
             _watched[_memory(gradient)] = sent
@@ -78,7 +79,7 @@ _watched: dict[int, SentGradient] = {}
 
 
 def _memory(tensor: Tensor) -> int:
-    return int(tensor.untyped_storage()._cdata)
+    return int(address_of(tensor.untyped_storage()))
 
 
 def on_exposed(tensor: Tensor) -> None:

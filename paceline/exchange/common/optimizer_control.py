@@ -23,10 +23,11 @@ from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_bytes import as_bytes, from_bytes
 from paceline.protocol.clipping import NORM_EPSILON, clip_factor
+from paceline.torch_private import STEP_POST_HOOKS, STEP_PRE_HOOKS, foreach_mul_
 
 ONE_PASS = "use an optimizer that needs one backward pass and one step(), such as torch.optim.SGD or AdamW"
 
-STEP_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+STEP_HOOKS = (STEP_PRE_HOOKS, STEP_POST_HOOKS)
 
 _clip_with_norm = utils.clip_grads_with_norm_
 """PyTorch's function, bound before a worker patches it."""
@@ -75,7 +76,7 @@ def _scale_(tensors: Iterable[torch.Tensor], factor: float) -> None:
         else:
             tensor.mul_(factor)
     if together:
-        torch._foreach_mul_(together, factor)
+        foreach_mul_(together, factor)
 
 
 def finite_norm(replica: Replica, contribution: Contribution) -> torch.Tensor | None:

@@ -30,6 +30,7 @@ from paceline.exchange.groups import nccl
 from paceline.exchange.groups.base import GroupBroken
 from paceline.exchange.groups.nccl import has_nccl
 from paceline.protocol import messages as m
+from paceline.torch_private import gloo_options
 
 CONNECT_TIMEOUT_S = 10.0
 """The time allowed for connecting once all members have arrived."""
@@ -188,9 +189,7 @@ class TorchGroup:
         host = self._addresses[self.rank].rpartition(":")[0]
         if has_nccl(self.device):
             return nccl.create_group(self._store, self.rank, self.size, host)
-        options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-        options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
-        options._timeout = timedelta(seconds=CONNECT_TIMEOUT_S)
+        options = gloo_options(host, timedelta(seconds=CONNECT_TIMEOUT_S))
         return dist.ProcessGroupGloo(self._store, self.rank, self.size, options)
 
     def _wait(self, work: Any) -> None:

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from paceline.model.describe import persistent_buffers
 from paceline.model.scratch import offload
+from paceline.torch_private import own_modules
 
 WIDE = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 """The anchor accumulates many small updates, so it needs more precision than the model."""
@@ -44,7 +45,7 @@ def parent_module(root: nn.Module, name: str) -> tuple[nn.Module, str]:
     """Return the submodule and attribute for a dotted name, creating missing submodules."""
     *path, attribute = name.split(".")
     for part in path:
-        if part not in root._modules:
+        if part not in own_modules(root):
             root.add_module(part, nn.Module())
         root = root.get_submodule(part)
     return root, attribute

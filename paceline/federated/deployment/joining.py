@@ -25,6 +25,7 @@ from paceline.federated.site import Site, seeds
 from paceline.federated.site.known_folders import KnownFolders
 from paceline.runtime.process.exit_codes import use_exit_codes
 from paceline.runtime.script import loading
+from paceline.torch_private import check_torch
 from paceline.train.device import assign_device
 
 logger = logging.getLogger(__name__)
@@ -88,6 +89,7 @@ def join(
     with own_device(site_key) as index, _loaded(train, seed) as (function, file):
         given = {"data": data, "args": args, "limits": limits, "seed": seed, "script_file": file}
         given["known_folders"] = KnownFolders(site_key.name, folder, is_chosen)
+        check_torch()
         site = Site(function, site_key.name, folder=folder, local_rank=index, server=site_key.label, **given)
         driver = SiteDriver(site, site_key, patience_s)
         use_exit_codes()

@@ -24,6 +24,7 @@ from paceline.federated.deployment.joining import SiteDriver, own_device
 from paceline.federated.site import Site, seeds
 from paceline.federated.site.known_folders import KnownFolders
 from paceline.runtime.process.setup import die_with_parent, fast_exit
+from paceline.torch_private import check_torch
 
 logger = logging.getLogger("paceline.federated.site")
 
@@ -100,6 +101,7 @@ def _approved_site(assignment: Assignment, common: dict[str, Any]) -> Site:
         raise LimitError(f"the script {script.name!r} failed at import with {type(error).__name__}", see_log) from None
     given = {"data": script.data, "args": script.args, "limits": script.limits, "seed": config.seed}
     given["known_folders"] = KnownFolders(assignment.key.name, Path(assignment.folder), is_chosen=bool(config.folder))
+    check_torch()
     return Site(train, assignment.key.name, script_file=script.file, **given, **common)
 
 

@@ -12,6 +12,7 @@ from paceline.federated import messages as m
 from paceline.federated.array_metrics import ArrayReports
 from paceline.federated.model_tensors import ModelTensors
 from paceline.log import notice
+from paceline.torch_private import version_of
 from paceline.train.base_worker import to_number
 
 MAX_ALWAYS_COMPARED = 10**6
@@ -79,7 +80,7 @@ class Reports:
         """Compare a small model at every report, and a large one for each new name and each counted write."""
         if self.suffix or not self._loaded:
             return
-        stamp = sum(live._version for _, live, _ in self._loaded if not live.is_inference())
+        stamp = sum(version_of(live) for _, live, _ in self._loaded if not live.is_inference())
         if self._is_large and stamp == self._stamp and self._names.issuperset(names):
             return
         self._stamp = stamp

@@ -16,6 +16,7 @@ from paceline.errors import DataError, OptimizerError, ScriptError, Stopped
 from paceline.log import notice
 from paceline.model import trees
 from paceline.model.optimizers.introspection import nested
+from paceline.torch_private import STEP_PRE_HOOKS
 from paceline.train.data.loader_views import LoaderView
 from paceline.train.library_loop import LibraryLoop
 
@@ -83,7 +84,7 @@ class LocalLoop:
         """Hook the innermost optimizers, which step after a wrapper such as Opacus's has made the final gradient."""
         found = [optimizer] if type(optimizer).__module__.startswith("torch.optim") else nested(optimizer)
         for each in found:
-            if "_optimizer_step_pre_hooks" in vars(each) and (len(found) == 1 or len(nested(each)) == 1):
+            if STEP_PRE_HOOKS in vars(each) and (len(found) == 1 or len(nested(each)) == 1):
                 cleanup.callback(each.register_step_pre_hook(self._before_step).remove)
                 cleanup.callback(each.register_step_post_hook(self._after_step).remove)
 

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.trees import IGNORE_INDEX
+from paceline.torch_private import DisableTorchFunctionSubclass
 from paceline.train.lockstep import Lockstep
 
 
@@ -23,7 +24,7 @@ class ObservedCount(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         cls.was_used = True
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
 
 

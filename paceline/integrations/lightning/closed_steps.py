@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from paceline.integrations.lightning.package import Callback, LightningModule, ModelCheckpoint
+from paceline.torch_private import own_modules
 
 HARMLESS_MEMBERS = {"log", "log_dict", "hparams", "device", "dtype", "global_step", "current_epoch"}
 
@@ -120,7 +121,7 @@ def _is_closed(value: Any, module: Any, seen: set[object]) -> bool:
 def _members(module: nn.Module, name: str) -> Iterator[Any]:
     """Yield what a name means on any submodule, apart from the layers and tensors that the snapshot covers."""
     for each in module.modules():
-        member = each._modules.get(name, None) if isinstance(each._modules, dict) else None
+        member = own_modules(each).get(name, None) if isinstance(own_modules(each), dict) else None
         if member is None:
             member = inspect.getattr_static(each, name, None)
         if (

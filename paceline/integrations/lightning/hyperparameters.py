@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from paceline.log import ignoring_errors, notice
 from paceline.model import trees
+from paceline.torch_private import DisableTorchFunctionSubclass
 
 
 class LayerHyperparameters:
@@ -58,6 +59,6 @@ class LayerHyperparameters:
 
 def _like(tensor: Tensor, values: Tensor) -> Tensor:
     """Return the values as a parameter if `tensor` is one."""
-    with torch._C.DisableTorchFunctionSubclass():
+    with DisableTorchFunctionSubclass():
         plain = values.as_subclass(Tensor)
     return nn.Parameter(plain, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else plain

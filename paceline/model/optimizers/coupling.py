@@ -13,7 +13,6 @@ import msgspec
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from paceline.errors import OptimizerError
 from paceline.model.optimizers import introspection as custom
@@ -22,6 +21,7 @@ from paceline.model.optimizers.snapshot import drop_state, flat_state, load_flat
 from paceline.model.random_states import seeded
 from paceline.model.serialization.optimizer_state import SCALAR_KEYS
 from paceline.model.tensor_hashes import digest_of
+from paceline.torch_private import TorchDispatchMode, schema_of
 
 GRADIENT_SCALES = ((1.0, 1.0), (1e3, 1e-3), (1e-3, 1e3), (1e-4, 1e-4), (1e2, 1.0))
 """For each step, the size of the even and of the odd samples' gradients. Extreme ones pass the limits of clipping."""
@@ -179,9 +179,9 @@ class Dataflow(TorchDispatchMode):
             call()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | (kwargs or {})
+        given = dict(zip((each.name for each in schema_of(func).arguments), args, strict=False)) | (kwargs or {})
         written = [
-            given.get(each.name) for each in func._schema.arguments if each.alias_info and each.alias_info.is_write
+            given.get(each.name) for each in schema_of(func).arguments if each.alias_info and each.alias_info.is_write
         ]
         # A library's operator may declare its constants as written, so look at what it really changes.
         before = [] if func.namespace == "aten" else [(each, digest_of(each)) for each in custom.plain_tensors(written)]

@@ -18,11 +18,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.paged import is_page_registry
 from paceline.model.random_states import seeded
+from paceline.torch_private import global_step_post_hooks, global_step_pre_hooks, own_modules, own_parameters
 
 MAX_ELEMENTS = 2**16
 """A larger parameter's sample is smaller, but still large enough for an 8-bit optimizer to quantize its state."""
@@ -111,8 +111,8 @@ class SmallCopy:
         if isinstance(value, nn.Module):  # bitsandbytes looks its settings for a parameter up by the module.
             module = self._copies[id(value)] = nn.Module()
             for name, each in value.named_parameters(recurse=False):
-                module._parameters[name] = self._copies[id(each)] if id(each) in self._ids else self._empty(each)
-            module._modules.update({name: self._copy(child) for name, child in value.named_children()})
+                own_parameters(module)[name] = self._copies[id(each)] if id(each) in self._ids else self._empty(each)
+            own_modules(module).update({name: self._copy(child) for name, child in value.named_children()})
             return module
         return self._function(value) if callable(value) and not self._is_own(value) else self._object(value)
 
@@ -185,7 +185,7 @@ def without_traces(device: torch.device) -> Iterator[None]:
         warnings.simplefilter("ignore")
         if hasattr(torch.compiler, "set_stance"):
             stack.enter_context(torch.compiler.set_stance("force_eager"))
-        registries: list[Any] = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
+        registries: list[Any] = [global_step_pre_hooks, global_step_post_hooks]
         for hooks in registries:
             stack.callback(hooks.update, dict(hooks))
             hooks.clear()

@@ -27,6 +27,7 @@ from paceline.model.tensor_bytes import (
     same_bytes,
 )
 from paceline.model.tensor_hashes import FrozenDigests, digest_of
+from paceline.torch_private import foreach_copy_, own_buffers, own_modules, own_parameters
 
 
 class Replica:
@@ -56,7 +57,7 @@ class Replica:
         }
         self._views: dict[tuple[int, int], list[Tensor]] = {}
         self._loaded: dict[int, Tensor] | None = {} if remember else None
-        buffers = [functools.partial(module._buffers.get, attribute) for module, attribute in self._buffers]
+        buffers = [functools.partial(own_buffers(module).get, attribute) for module, attribute in self._buffers]
         self._tracker = DirtyTracker(self._parameters, buffers)
         self._frozen_indices = {t.name: index for index, t in enumerate(spec.tensors) if t.group == FROZEN}
         self._digests = FrozenDigests({i: self._parameters[i] for i in self._frozen_indices.values()}, self._tracker)
@@ -80,7 +81,7 @@ class Replica:
         if chunk.index in self._fused and instead is None and out is not None:
             with torch.no_grad(), contextlib.suppress(TypeError, RuntimeError):  # a gradient is missing or sparse
                 found_all: list[Any] = [p.grad for p in self._fused[chunk.index]]
-                torch._foreach_copy_(self._views_of(chunk, out), found_all)
+                foreach_copy_(self._views_of(chunk, out), found_all)
                 return None, out
         positions, parts = [], []
         dtype = dtype_of(chunk.dtype)
@@ -201,7 +202,7 @@ class Replica:
         if chunk.index in self._fused:
             held, new = self._fused[chunk.index], self._views_of(chunk, values)
             if not all(_has_values(parameter, values) for parameter, values in zip(held, new, strict=True)):
-                torch._foreach_copy_(held, new)
+                foreach_copy_(held, new)
         else:
             self._load_slices(chunk, values)
         self._mark_loaded(chunk, values)
@@ -258,18 +259,20 @@ class Replica:
         buffer was removed. Call this at each step."""
         self._check_parameters()
         for (module, attribute), spec in zip(self._buffers, self.spec.buffers, strict=True):
-            if module._buffers.get(attribute) is None:
+            if own_buffers(module).get(attribute) is None:
                 what = f"buffer {spec.name} is gone now, and was there at prepare()"
                 raise ModelError(what, "keep it until the last step, or register it with persistent=False")
 
     def _check_parameters(self) -> None:
-        if any(module._modules != children or _parameter_ids(module) != ids for module, children, ids in self._modules):
+        if any(
+            own_modules(module) != children or _parameter_ids(module) != ids for module, children, ids in self._modules
+        ):
             self._rescan()
         for name, parameter in self._added:
             if parameter.grad is not None:
                 raise ModelError(f"parameter {name} was added after prepare()", _fix(name, "add it before prepare()"))
         if all(
-            module._parameters.get(attribute) is parameter
+            own_parameters(module).get(attribute) is parameter
             and parameter.dtype is dtype
             and parameter.shape == shape
             and parameter.is_cpu is is_cpu
@@ -278,7 +281,7 @@ class Replica:
             self._check_frozen()
             return
         for name, module, attribute, parameter in self._owners:
-            found = module._parameters.get(attribute)
+            found = own_parameters(module).get(attribute)
             if found is not parameter:
                 raise _replaced(name)
             dtype, shape, device = self._signatures[id(found)]
@@ -338,7 +341,7 @@ class Replica:
         One that the script removes after its last step, as `prune.remove` does, keeps its last tensor here.
         """
         module, attribute = self._buffers[index]
-        if (found := module._buffers.get(attribute)) is not None:
+        if (found := own_buffers(module).get(attribute)) is not None:
             self._last_buffers[index] = found
         check_buffer(self._last_buffers[index], self.spec.buffers[index])
         return self._last_buffers[index]
@@ -386,11 +389,11 @@ def _owner(model: nn.Module, name: str) -> tuple[nn.Module, str]:
 
 def _modules(model: nn.Module) -> list[tuple[nn.Module, dict[str, nn.Module | None], list[int]]]:
     """Record each module with its children and the ids of its parameters."""
-    return [(module, dict(module._modules), _parameter_ids(module)) for module in model.modules()]
+    return [(module, dict(own_modules(module)), _parameter_ids(module)) for module in model.modules()]
 
 
 def _parameter_ids(module: nn.Module) -> list[int]:
-    return list(map(id, dict.values(module._parameters)))  # bypass lookups that may wait for weights
+    return list(map(id, dict.values(own_parameters(module))))  # bypass lookups that may wait for weights
 
 
 def _replaced(name: str) -> ModelError:

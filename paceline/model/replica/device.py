@@ -12,6 +12,7 @@ from paceline.model.replica.cpu import Replica, unversioned
 from paceline.model.replica.device_transfer import HostCopy, is_streamed, pinned_copy
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_of, flat, from_bytes, same_bytes
+from paceline.torch_private import foreach_copy_
 
 
 class DeviceReplica(Replica):
@@ -69,7 +70,7 @@ class DeviceReplica(Replica):
                 whole[span.start : span.stop].copy_(new, non_blocking=True)
                 target.copy_(whole.view(target.shape))
         if targets:
-            torch._foreach_copy_(targets, sources, non_blocking=True)
+            foreach_copy_(targets, sources, non_blocking=True)
 
     def accept_edits(self, chunks: Sequence[Chunk]) -> None:
         for chunk in chunks:

@@ -11,6 +11,7 @@ from torch import Event, Stream, Tensor
 from torch.accelerator import current_stream
 
 from paceline.model.tensor_bytes import flat
+from paceline.torch_private import foreach_copy_
 
 STREAMED = {"cuda", "xpu"}
 """Device types that can overlap copies with computation. Copies from other devices block."""
@@ -100,7 +101,7 @@ def _copy(pairs: Sequence[tuple[TensorRange, Tensor]], non_blocking: bool) -> No
         is_whole = stop - start == tensor.numel() and tensor.layout is torch.strided
         sources.append(tensor.detach() if is_whole else flat(tensor)[start:stop])
         targets.append(target.view(tensor.shape) if is_whole else target)
-    torch._foreach_copy_(targets, sources, non_blocking=non_blocking)
+    foreach_copy_(targets, sources, non_blocking=non_blocking)
 
 
 @functools.cache

@@ -21,6 +21,7 @@ from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.tensor_bytes import dtype_name, dtype_of
 from paceline.model.tensor_hashes import digest_of
+from paceline.torch_private import own_modules
 
 FORMAT_VERSION = 1
 
@@ -155,7 +156,7 @@ def bare_names(model: nn.Module) -> dict[str, str]:
     for prefix, module in model.named_modules(remove_duplicate=False):
         if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             wrappers.append((f"{prefix}." if prefix else "", "module."))
-        elif list(module._modules) == ["_orig_mod"]:
+        elif list(own_modules(module)) == ["_orig_mod"]:
             wrappers.append((f"{prefix}." if prefix else "", "_orig_mod."))
     names = {name: name for name in _keys(model)}
     for prefix, wrapper in reversed(wrappers):  # innermost first

@@ -21,7 +21,6 @@ import torch
 from msgspec import Struct
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
-from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
 from paceline.log import notice
@@ -34,6 +33,7 @@ from paceline.parallel.sharing import huggingface
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.trials import Changes, auditing, trial_pass, undone, without_zero_weights
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import backward_hooks, disable_current_modes, post_accumulate_grad_hooks
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +128,7 @@ class Recorder:
         self._leaves.add(leaf)
         self._cleanup.callback(setattr, leaf, "grad", leaf.grad)
         leaf.grad = None
-        for table in filter(None, (leaf._backward_hooks, leaf._post_accumulate_grad_hooks)):
+        for table in filter(None, (backward_hooks(leaf), post_accumulate_grad_hooks(leaf))):
             self._cleanup.callback(table.update, dict(table))
             table.clear()
         take = functools.partial(self._take, name)
@@ -137,7 +137,7 @@ class Recorder:
 
     def _take(self, name: str | None, leaf: Tensor) -> None:
         if name is not None and leaf.grad is not None:
-            with _disable_current_modes(), torch.autocast(leaf.device.type, enabled=False):
+            with disable_current_modes(), torch.autocast(leaf.device.type, enabled=False):
                 sketch = Sketch.of(leaf.grad)
             self.sketches[name] = self.sketches[name] + sketch if name in self.sketches else sketch
         leaf.grad = None

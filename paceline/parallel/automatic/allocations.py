@@ -13,10 +13,17 @@ from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from paceline.model import trees
 from paceline.parallel.automatic.ways import Size
+from paceline.torch_private import (
+    DispatchKey,
+    DispatchKeySet,
+    TorchDispatchMode,
+    dispatch_key_for_device,
+    schema_of,
+    tensor_has_storage,
+)
 
 ENTERED_LIBRARIES = ("bitsandbytes",)
 """Their operators are Python functions, which dequantize a whole weight inside."""
@@ -88,10 +95,10 @@ class Allocations(TorchDispatchMode):
         inputs = self._storages((args, kwargs))
         sources = [self._blocks.get(each) for each in inputs]
         has_rows = any(each is not None and each.has_rows for each in sources)
-        if func.namespace in ENTERED_LIBRARIES and inputs and not types and not func._schema.is_mutable:
-            key = getattr(torch._C.DispatchKey, torch._C._dispatch_key_for_device(self._device.type))
+        if func.namespace in ENTERED_LIBRARIES and inputs and not types and not schema_of(func).is_mutable:
+            key = getattr(DispatchKey, dispatch_key_for_device(self._device.type))
             with self:
-                result = func.redispatch(torch._C.DispatchKeySet(key), *args, **kwargs)
+                result = func.redispatch(DispatchKeySet(key), *args, **kwargs)
         else:
             result = func(*args, **kwargs)
         for storage, tensor in self._storages(result).items():
@@ -115,4 +122,4 @@ class Allocations(TorchDispatchMode):
 def has_storage(tensor: Tensor) -> bool:
     """Return whether a tensor has one block of memory, and does not only wrap other tensors."""
     is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
-    return tensor.layout is torch.strided and not (is_wrapper or tensor.is_nested) and torch._C._has_storage(tensor)
+    return tensor.layout is torch.strided and not (is_wrapper or tensor.is_nested) and tensor_has_storage(tensor)

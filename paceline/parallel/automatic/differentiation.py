@@ -25,6 +25,13 @@ from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape, with
 from paceline.parallel.sharing.shared_model import Call, SharedModel
 from paceline.parallel.whole import reach
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import (
+    DisableTorchFunctionSubclass,
+    current_graph_task_id,
+    is_checkpoint_valid,
+    is_graph_kept,
+    version_or_zero,
+)
 
 DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
 REPEATS_BACKWARD = "the script runs backward twice for one forward pass"
@@ -40,7 +47,7 @@ def watch(output: Any, on_seen: Callable[[str], object]) -> Any:
     tasks = set[int]()
 
     def on_gradient(_: Tensor) -> None:
-        tasks.add(torch._C._current_graph_task_id())
+        tasks.add(current_graph_task_id())
         if not _is_plain_backward():
             on_seen(DIFFERENTIATES)
         elif len(tasks) > 1:
@@ -120,14 +127,14 @@ class _SharedPass:
 
     def _backward(self, gradients: Gradients) -> Gradients:
         call, is_plain, passed_on = self._call, _is_plain_backward(), [*gradients, *[None] * self._inputs]
-        if not torch._C._autograd._get_current_graph_task_keep_graph() and is_plain:
+        if not is_graph_kept() and is_plain:
             self._call = None
         if is_plain and (self._may_repeat or not self._has_run):
             self._has_run, self._draws = True, self._draws if self._call else None  # They hold the inputs.
             return passed_on
         given = {index: each for index, each in zip(self._positions, gradients, strict=True) if each is not None}
         reason = REPEATS_BACKWARD if is_plain else DIFFERENTIATES
-        accumulates_graphs = torch.is_grad_enabled() and torch.autograd._is_checkpoint_valid()
+        accumulates_graphs = torch.is_grad_enabled() and is_checkpoint_valid()
         if call is None or not given or accumulates_graphs or not self._owner.hold_everything(reason):
             return passed_on  # The way raises its own error.
         return [*[None] * len(gradients), *self._differentiate(call, given, reason)]
@@ -145,7 +152,7 @@ class _SharedPass:
         roots = [outputs[index] for index in given]
         if creates_graph:
             script_graph.warn_of_two_graphs(roots, inputs, has_hooks=count_hooks() != earlier_hooks)
-        with using_shards(), self._shared.interceptor.computing(), torch._C.DisableTorchFunctionSubclass():
+        with using_shards(), self._shared.interceptor.computing(), DisableTorchFunctionSubclass():
             if reason == REPEATS_BACKWARD:
                 for each in inputs:
                     each.retain_grad()
@@ -219,7 +226,7 @@ class _Switch(torch.autograd.Function):
 
 
 def _is_plain_backward() -> bool:
-    return not torch.is_grad_enabled() and bool(torch.autograd._is_checkpoint_valid())
+    return not torch.is_grad_enabled() and bool(is_checkpoint_valid())
 
 
 def _add(one: Tensor | None, other: Tensor | None) -> Tensor | None:
@@ -227,7 +234,7 @@ def _add(one: Tensor | None, other: Tensor | None) -> Tensor | None:
 
 
 def _versions(arguments: Any) -> list[int]:
-    return [0 if each.is_inference() else each._version for each in trees.tensors(arguments)]
+    return [version_or_zero(each) for each in trees.tensors(arguments)]
 
 
 def _random_states(device: torch.device, of_torch: bool) -> object:

@@ -34,6 +34,7 @@ from paceline.parallel.sharing.memory import MARGINS, MemoryPlan, trial_optimize
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.sharing.placement import Placement, Unit
 from paceline.parallel.trials import read_clock, trial_pass, undone
+from paceline.torch_private import backward_hooks
 
 BUDGET_S = 5.0
 """A machine starts no further trial pass that would end later than this."""
@@ -425,7 +426,7 @@ def _need_for_whole_batch(model: nn.Module, trial: TimedPass, rows: int) -> str:
 @contextlib.contextmanager
 def _without_hooks(model: nn.Module) -> Iterator[None]:
     """Keep the script's gradient hooks, and paceline's, from seeing a trial."""
-    tables = [(hooks, dict(hooks)) for each in model.parameters() if (hooks := each._backward_hooks)]
+    tables = [(hooks, dict(hooks)) for each in model.parameters() if (hooks := backward_hooks(each))]
     for hooks, _ in tables:
         hooks.clear()
     try:

@@ -13,7 +13,6 @@ from typing import Any, Literal, NamedTuple
 import torch
 from msgspec import Struct
 from torch import Tensor, nn
-from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError
 from paceline.model import batch_norm, trees
@@ -27,6 +26,13 @@ from paceline.parallel.sharing import comparison, huggingface, outputs
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.parallel.trials import Baseline, trial_pass, undone, without_zero_weights
+from paceline.torch_private import (
+    DisableTorchFunction,
+    backward_hooks,
+    backward_pre_hooks,
+    disable_current_modes,
+    version_of,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -196,7 +202,7 @@ class _Trials:
         ]
         for part in parts:
             _check_code(part, rules or ["mean"])
-        if any(each._backward_hooks or each._backward_pre_hooks for each in list(self._model.modules())[1:]):
+        if any(backward_hooks(each) or backward_pre_hooks(each) for each in list(self._model.modules())[1:]):
             raise ModelError("a module has a backward hook, which must see the whole batch")
         trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
         return Division(
@@ -269,7 +275,7 @@ class _Trials:
     ) -> Tensor:
         sizes = self._sizes[-1]
         if len(sizes) == len(self._statistics):
-            with _disable_current_modes(), torch._C.DisableTorchFunction():
+            with disable_current_modes(), DisableTorchFunction():
                 self._statistics.append(batch_norm.Statistics.of(values))
         sizes.append(values.numel() // values.shape[1])
         return batch_norm.normalize(values, weight, bias, self._statistics[len(sizes) - 1], eps)
@@ -277,7 +283,7 @@ class _Trials:
 
 def _marks(batch: Any) -> list[tuple[int, int]]:
     """Return a value that changes with the leaves of a batch, and with writes to them."""
-    return [(id(each), each._version if isinstance(each, Tensor) else 0) for each in trees.leaves(batch)]
+    return [(id(each), version_of(each) if isinstance(each, Tensor) else 0) for each in trees.leaves(batch)]
 
 
 def _check_code(part: _Trial, rules: Sequence[Rule]) -> None:

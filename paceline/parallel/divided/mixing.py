@@ -28,6 +28,13 @@ from paceline.parallel.blocks import all_modules
 from paceline.parallel.model_state import is_plain
 from paceline.parallel.script_code import is_script_class
 from paceline.parallel.trials import written_tensors
+from paceline.torch_private import (
+    always_called_forward_hooks,
+    base_or_self,
+    forward_hooks,
+    forward_pre_hooks,
+    tensor_has_storage,
+)
 
 EXTREMES = frozenset({"max", "min", "amax", "amin", "any", "all", "_is_all_true", "_is_any_true"})
 SUMS = frozenset({"sum", "nansum", "count_nonzero", "dot"})
@@ -126,19 +133,19 @@ class RowTracker(kernels.OperatorMode):
         modules = [each for each in all_modules(model) if not isinstance(each, torch.jit.ScriptModule)]
         key = -id(self)  # PyTorch numbers its hooks from zero.
         for module in modules:
-            module._forward_pre_hooks[key] = self._enter
-            module._forward_hooks[key] = self._leave
-            module._forward_hooks_always_called[key] = True
+            forward_pre_hooks(module)[key] = self._enter
+            forward_hooks(module)[key] = self._leave
+            always_called_forward_hooks(module)[key] = True
         try:
             yield
         finally:
             for module in modules:
-                module._forward_pre_hooks.pop(key, None)
-                module._forward_hooks.pop(key, None)
-                module._forward_hooks_always_called.pop(key, None)
+                forward_pre_hooks(module).pop(key, None)
+                forward_hooks(module).pop(key, None)
+                always_called_forward_hooks(module).pop(key, None)
 
     def level(self, tensor: Any) -> Level:
-        has_storage = is_plain(tensor) and torch._C._has_storage(tensor)  # The wrappers of torch.func have none.
+        has_storage = is_plain(tensor) and tensor_has_storage(tensor)  # The wrappers of torch.func have none.
         levels = self._levels.get(tensor.untyped_storage()) if has_storage else None
         return Level.NONE if levels is None else Level(max(levels.get(None, 0), levels.get(_view(tensor), 0)))
 
@@ -324,7 +331,7 @@ def _is_unsorted(index: Tensor) -> bool:
 
 def _has_graph(tensor: Tensor) -> bool:
     """A trial builds none, although its view of a weight may seem to have one."""
-    return tensor.requires_grad and not (tensor if tensor._base is None else tensor._base).is_leaf
+    return tensor.requires_grad and not base_or_self(tensor).is_leaf
 
 
 def _view(tensor: Tensor) -> Hashable:

@@ -35,6 +35,7 @@ from paceline.parallel.sharing.link_sum import LinkSum
 from paceline.parallel.sharing.messages import LinkChannel
 from paceline.parallel.sharing.micro_batches import take_rows
 from paceline.parallel.trials import is_auditing
+from paceline.torch_private import DisableTorchFunction, current_graph_task_id
 
 LOSSES = "losses"
 """The topic on which the losses of `worker.backward` travel beside the gradients."""
@@ -102,7 +103,7 @@ class DividedPass(ABC):
         self._normalized: Roots = []
         self._has_parted = False
         self._losses_topic = LOSSES
-        self._task = torch._C._current_graph_task_id()
+        self._task = current_graph_task_id()
         """That of the backward pass whose hook makes this call, or -1."""
 
     @abstractmethod
@@ -150,10 +151,10 @@ class DividedPass(ABC):
         return batch_norm.replaced(self._norms, self._batch_norm)
 
     def _batch_norm(self, *args: Any) -> Tensor:
-        with torch._C.DisableTorchFunction():
+        with DisableTorchFunction():
             output = batch_norm.whole_batch_norm(functools.partial(_gather_vectors, self._channel), *args)
             self._tally.norm_exchanges += 1 + args[0].requires_grad
-            if output.requires_grad and torch._C._current_graph_task_id() == self._task:
+            if output.requires_grad and current_graph_task_id() == self._task:
                 zeros = output.new_zeros(()).expand_as(output)
                 self._normalized.append((torch.autograd.graph.get_gradient_edge(output), zeros))
         return output

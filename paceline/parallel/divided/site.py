@@ -13,6 +13,7 @@ from paceline.model import batch_norm
 from paceline.parallel.blocks import all_modules, describe_hooks
 from paceline.parallel.sharing import huggingface, micro_batches
 from paceline.parallel.sharing.micro_batches import Workload
+from paceline.torch_private import BatchNormBase
 
 
 class Site:
@@ -58,5 +59,5 @@ class Site:
 
     def training_norms(self) -> list[nn.Module]:
         """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""
-        has_norms = any(issubclass(each, nn.modules.batchnorm._BatchNorm) for each in set(map(type, self.modules)))
+        has_norms = any(issubclass(each, BatchNormBase) for each in set(map(type, self.modules)))
         return batch_norm.training_layers(self.module) if has_norms else []

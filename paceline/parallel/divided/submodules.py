@@ -11,6 +11,7 @@ from torch import nn
 
 from paceline.parallel.blocks import all_modules, has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.torch_private import ConvolutionBase, own_parameters
 
 MIN_WEIGHT_SHARE = 0.02
 """A smaller module is not worth a round trip, unless it is a block, or its input is divided already."""
@@ -27,7 +28,7 @@ def count_weights(module: nn.Module) -> int:
 def _count_own_weights(module: nn.Module) -> int:
     if isinstance(module, nn.Embedding | nn.EmbeddingBag):
         return 0
-    return sum(each.numel() for each in module._parameters.values() if each is not None)
+    return sum(each.numel() for each in own_parameters(module).values() if each is not None)
 
 
 def large_modules(model: nn.Module) -> set[nn.Module]:
@@ -35,7 +36,7 @@ def large_modules(model: nn.Module) -> set[nn.Module]:
     weights = {each: _count_own_weights(each) for each in all_modules(model)}
     least = max(1.0, MIN_WEIGHT_SHARE * sum(weights.values()))
     listed = {child for each in weights if isinstance(each, nn.ModuleList) for child in each}
-    convolutions = {each for each in weights if isinstance(each, nn.modules.conv._ConvNd)}
+    convolutions = {each for each in weights if isinstance(each, ConvolutionBase)}
     large = set()
     for module in weights:
         inside = all_modules(module)

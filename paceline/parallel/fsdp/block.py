@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.utils import _apply_to_tensors
 
 from paceline.errors import ModelError
 from paceline.model import trees
@@ -23,6 +22,7 @@ from paceline.parallel.fsdp.gathered import (
     inherit_hooks,
 )
 from paceline.parallel.rebinding import Slot
+from paceline.torch_private import apply_to_tensors, view_base
 
 
 class _Comm:
@@ -130,7 +130,7 @@ class ShardedBlock:
         for guard in self._guards:
             guard.check()
         if any(map(_needs_copy, trees.tensors(output))):
-            output = _apply_to_tensors(lambda each: each.clone() if _needs_copy(each) else each, output)
+            output = apply_to_tensors(lambda each: each.clone() if _needs_copy(each) else each, output)
         for tensor in trees.tensors(output):
             if tensor.requires_grad:
                 tensor.register_hook(self._enter_backward)
@@ -157,4 +157,4 @@ class ShardedBlock:
 
 def _needs_copy(output: Tensor) -> bool:
     """A view loses its hooks to an in-place operation, and a gathered parameter is about to be freed."""
-    return output._base is not None or isinstance(output, nn.Parameter)
+    return view_base(output) is not None or isinstance(output, nn.Parameter)

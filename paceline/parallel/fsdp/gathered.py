@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from paceline.errors import ModelError
 from paceline.model.dirty_tracking import Alias, aliases
 from paceline.parallel.shards import to_local
+from paceline.torch_private import backward_hooks, version_of
 
 
 class _DirectUseGuard:
@@ -32,7 +33,7 @@ def forbid_direct_use(name: str, sharded: nn.Parameter) -> None:
 
 def run_hooks(sharded: nn.Parameter, gradient: Tensor) -> Tensor:
     """Apply the script's gradient hooks, such as pruning masks, to the whole gradient."""
-    for hook in (sharded._backward_hooks or {}).values():
+    for hook in (backward_hooks(sharded) or {}).values():
         if not isinstance(hook, _DirectUseGuard) and (changed := hook(gradient)) is not None:
             gradient = changed
     return gradient
@@ -63,7 +64,7 @@ class WriteGuard:
             )
 
     def _stamp(self) -> tuple[int, ...]:
-        return self._gathered._version, self._alias.values._version, self._alias.writes
+        return version_of(self._gathered), version_of(self._alias.values), self._alias.writes
 
 
 def dense_gradient(parameter: Tensor) -> Tensor:

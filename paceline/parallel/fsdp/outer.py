@@ -19,6 +19,7 @@ from paceline.parallel.fsdp.collectives import Collectives
 from paceline.parallel.fsdp.gathered import WriteGuard, dense_gradient, forbid_direct_use, run_hooks
 from paceline.parallel.rebinding import Slot
 from paceline.parallel.shards import to_local, wrap_like
+from paceline.torch_private import own_parameters, post_accumulate_grad_hooks
 
 
 class _WithValues(torch.autograd.Function):
@@ -64,7 +65,7 @@ class OuterParameter:
             whole = padded.flatten(0, 1)[: self._rows]
             # With one tensor for both uses of a tied weight, autograd would sum their gradients into a third.
             for module, key in self.slot.owners:
-                copy = cast(dict[str, Tensor], module._parameters)[key] = self._wrap(self._differentiable(whole))
+                copy = cast(dict[str, Tensor], own_parameters(module))[key] = self._wrap(self._differentiable(whole))
                 self._guards.append(WriteGuard(self.slot.name, copy))
 
     def release(self) -> None:
@@ -89,7 +90,7 @@ class OuterParameter:
             self._sharded.grad = wrap_like(self._sharded, own[: len(local)])
         else:
             to_local(self._sharded.grad).add_(own[: len(local)])
-        for hook in (self._sharded._post_accumulate_grad_hooks or {}).values():
+        for hook in (post_accumulate_grad_hooks(self._sharded) or {}).values():
             hook(self._sharded)
 
     def _differentiable(self, whole: Tensor) -> Tensor:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd import Variable
 from torch.distributed.fsdp import fully_shard
 
 from paceline.model import trees
@@ -23,6 +22,7 @@ from paceline.parallel.fsdp.gathered import dense_gradient
 from paceline.parallel.fsdp.outer import OuterParameter
 from paceline.parallel.rebinding import Slot
 from paceline.parallel.torch_mesh import TorchMesh
+from paceline.torch_private import queue_callback
 
 MAX_STANDALONE_ELEMENTS = 2**20
 """Scripts often use a parameter that is in no layer, such as a temperature, directly. A small one stays whole."""
@@ -221,14 +221,14 @@ class ShardedModel:
         if not self._is_in_backward:
             self._collectives.read_weight()
             self._is_in_backward = self._has_unreduced = self._has_stale_buffers = True
-            Variable._execution_engine.queue_callback(self._end_backward)
+            queue_callback(self._end_backward)
 
     def _on_block(self) -> None:
         """PyTorch reduces a block whose inputs need no gradient in a final callback. Queue one that precedes it."""
         self._on_backward()
         if not self._will_align:
             self._will_align = True
-            Variable._execution_engine.queue_callback(self._align_blocks)
+            queue_callback(self._align_blocks)
 
     def _align_blocks(self) -> None:
         self._will_align = False

@@ -15,6 +15,7 @@ from paceline.parallel.pipeline.probe import check_buffers
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.trials import is_updated
+from paceline.torch_private import non_persistent_buffers, own_buffers
 
 SMALL_ELEMENTS = 2**16
 """Larger buffers, such as causal masks, are too slow to compare for each generated token."""
@@ -30,8 +31,8 @@ class BufferCopies:
         self._persistent = {
             f"{path}.{key}".removeprefix("."): buffer.numel()
             for path, module in placement.model.named_modules()
-            for key, buffer in module._buffers.items()
-            if buffer is not None and not buffer.is_sparse and key not in module._non_persistent_buffers_set
+            for key, buffer in own_buffers(module).items()
+            if buffer is not None and not buffer.is_sparse and key not in non_persistent_buffers(module)
         }
         self._small = {name for name, size in self._persistent.items() if size <= SMALL_ELEMENTS}
         self._writes = BufferWrites(placement.model, self._persistent)

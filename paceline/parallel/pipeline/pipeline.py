@@ -38,6 +38,7 @@ from paceline.parallel.sharing.outputs import can_send
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import backward_hooks
 
 MAX_SPANS = 4096
 
@@ -474,7 +475,7 @@ class Pipeline(WayRunner):
         return []
 
     def _may_defer(self, weight: Tensor) -> bool:
-        return weight in self._owned and len(weight._backward_hooks or ()) == 1
+        return weight in self._owned and len(backward_hooks(weight) or ()) == 1
 
 
 def _units(plan: Plan) -> list[object]:

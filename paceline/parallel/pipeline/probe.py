@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import _disable_current_modes
 
 from paceline.errors import ModelError, PacelineError
 from paceline.log import notice
@@ -42,6 +41,7 @@ from paceline.parallel.sharing.messages import Channel, encode
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, take_rows
 from paceline.parallel.sharing.placement import Placement, Unit
 from paceline.parallel.trials import Changes, trial_pass, undone
+from paceline.torch_private import disable_current_modes, forward_hooks, version_of
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
 
@@ -253,11 +253,11 @@ class _Trial:
                 computed = invocation.compute()
                 encode(computed, [])  # An unsupported output must fail before the other ranks wait for it.
                 output = trees.map_tensors(Tensor.clone, computed)
-            if unit.module._forward_hooks:
+            if forward_hooks(unit.module):
                 self._hooked_outputs += [(unit.name, weakref.ref(each)) for each in flow.internal_storages(computed)]
             del computed
             torch.clear_autocast_cache()  # It would keep a copy of every borrowed weight.
-        with _disable_current_modes():
+        with disable_current_modes():
             if self.borrow is None:
                 self._consensus.check(unit.name)
                 output = self._channel.broadcast(output, self._owner)
@@ -273,12 +273,12 @@ class _Trial:
     def _with_weights(self, unit: Unit) -> Iterator[None]:
         """Borrow and return the weights unobserved, since that would count as a use outside the unit."""
         stack = contextlib.ExitStack()
-        with _disable_current_modes():
+        with disable_current_modes():
             stack.enter_context(self.borrow(unit, self._channel.device) if self.borrow else contextlib.nullcontext())
         try:
             yield
         finally:
-            with _disable_current_modes():
+            with disable_current_modes():
                 stack.close()
 
     def is_self_contained(self) -> bool:
@@ -310,7 +310,7 @@ class _Trial:
 
 
 def _has_script_hook(module: nn.Module) -> bool:
-    hooks = [hook for each in module.modules() for hook in each._forward_hooks.values()]
+    hooks = [hook for each in module.modules() for hook in forward_hooks(each).values()]
     return any(is_script(getattr(hook, "__module__", None) or "") for hook in hooks)
 
 
@@ -354,7 +354,7 @@ class _Consensus:
 
 
 def _versions(batch: Any) -> list[int]:
-    return [tensor._version for tensor in trees.tensors(batch) if not tensor.is_inference()]
+    return [version_of(tensor) for tensor in trees.tensors(batch) if not tensor.is_inference()]
 
 
 def changed_path_error() -> ModelError:

@@ -22,6 +22,15 @@ from torch.nn import functional
 from paceline.errors import ModelError
 from paceline.model.tensor_bytes import is_own_hook
 from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.torch_private import (
+    backward_hooks,
+    backward_pre_hooks,
+    base_or_self,
+    is_checkpoint_valid,
+    mkl_packed_linear,
+    post_accumulate_grad_hooks,
+    version_of,
+)
 
 MIN_ELEMENTS = 2**17
 MIN_WIDTH = 128
@@ -98,13 +107,13 @@ class WeightGradients:
             and inputs.layout is torch.strided
             and not inputs.is_nested
             and not torch.is_autocast_enabled(weight.device.type)
-            and not (module._backward_hooks or module._backward_pre_hooks)
-            and all(map(is_own_hook, (weight._post_accumulate_grad_hooks or {}).values()))
+            and not (backward_hooks(module) or backward_pre_hooks(module))
+            and all(map(is_own_hook, (post_accumulate_grad_hooks(weight) or {}).values()))
             and self._may_defer(weight)
         )
 
     def add_product(self, weight: Tensor, left: Tensor, right: Tensor) -> None:
-        term = Term(weight, left, right, (left._version, right._version))
+        term = Term(weight, left, right, (version_of(left), version_of(right)))
         self._products.setdefault(weight, deque()).append(term)
         self._bytes += term.nbytes
         while self._bytes > self.limit_bytes and (
@@ -114,7 +123,7 @@ class WeightGradients:
 
     def add_lookup(self, weight: Tensor, rows: Tensor, gradients: Tensor) -> None:
         """These terms are small, and come last, so that an embedding may share its weight with a later stage."""
-        self._lookups.append(Term(weight, rows, gradients, (rows._version, gradients._version)))
+        self._lookups.append(Term(weight, rows, gradients, (version_of(rows), version_of(gradients))))
 
     @property
     def has_work(self) -> bool:
@@ -152,7 +161,7 @@ class WeightGradients:
                     weight.grad.index_put_((term.left,), term.right, accumulate=True)
         changed, self._changed = self._changed, {}
         for weight in changed:
-            for hook in list((weight._post_accumulate_grad_hooks or {}).values()):
+            for hook in list((post_accumulate_grad_hooks(weight) or {}).values()):
                 hook(weight)
 
     def discard(self) -> None:
@@ -162,7 +171,7 @@ class WeightGradients:
 
     @contextlib.contextmanager
     def _adding(self, term: Term) -> Iterator[Tensor]:
-        if (term.left._version, term.right._version) != term.versions:
+        if (version_of(term.left), version_of(term.right)) != term.versions:
             raise ModelError(
                 "a backward function changed a layer's input or gradient in place, before its weight gradient",
                 "clone the tensor in that function before changing it",
@@ -231,7 +240,7 @@ class _Product(torch.autograd.Function):
         matrix = weight if ctx.is_transposed else weight.T
         of_rows = gradients.layouts.multiply(gradient, matrix) if ctx.needs_input_grad[0] else None
         of_bias = gradient.sum(0) if ctx.needs_input_grad[2] else None
-        if (rows if rows._base is None else rows._base).is_leaf:
+        if base_or_self(rows).is_leaf:
             rows = rows.clone()  # It may be a buffer or a weight, which the script can write before the term is due.
         left, right = (gradient, rows) if ctx.is_transposed else (rows, gradient)
         if not ctx.weight.requires_grad:  # It has been frozen since the forward pass.
@@ -264,7 +273,7 @@ class _Lookup(torch.autograd.Function):
 
 def _is_stage_backward(gradients: WeightGradients) -> bool:
     """Tell the schedule's backward pass from the model's own call of `torch.autograd.grad`."""
-    return gradients.is_collecting and not torch.is_grad_enabled() and torch.autograd._is_checkpoint_valid()
+    return gradients.is_collecting and not torch.is_grad_enabled() and is_checkpoint_valid()
 
 
 class WeightLayouts:
@@ -321,8 +330,7 @@ def _plain(matrix: Tensor) -> Product:
 def _rearranged(matrix: Tensor, count: int) -> Product:
     if matrix.is_contiguous():
         return _plain(matrix.new_empty(len(matrix), matrix.shape[1] + PADDING)[:, :-PADDING].copy_(matrix))
-    packed = torch.ops.mkl._mkl_reorder_linear_weight(matrix.T, count)
-    return lambda rows, bias: torch.ops.mkl._mkl_linear(rows, packed, matrix.T, bias, count)
+    return mkl_packed_linear(matrix.T, count)
 
 
 @functools.cache

@@ -12,6 +12,7 @@ from torch import nn
 from paceline.model import trees
 from paceline.parallel.sharing import checkpoints, huggingface
 from paceline.parallel.sharing.micro_batches import Workload
+from paceline.torch_private import is_in_backward
 
 
 class Call:
@@ -25,7 +26,7 @@ class Call:
         self.module = module
         self.forward = forward
         self.arguments = (args, kwargs)
-        self.is_in_backward = torch._C._current_graph_task_id() != -1
+        self.is_in_backward = is_in_backward()
         self.is_recomputation = checkpoints.is_recomputation(module)
         self.is_training = torch.is_grad_enabled() and not self.is_recomputation
         self.has_cache = bool(huggingface.find_caches(self.arguments))

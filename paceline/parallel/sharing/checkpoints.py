@@ -12,29 +12,37 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointFunction
 
+from paceline.torch_private import (
+    current_autograd_node,
+    custom_function_of,
+    is_forward_grad_enabled,
+    is_in_backward,
+    top_saved_tensors_hooks,
+)
+
 _was_checkpointed = WeakKeyDictionary[nn.Module, bool]()
 """For each module that the script has called itself, whether it has ever done so inside a checkpoint."""
 
 
 def is_checkpointed() -> bool:
     """Return whether an activation checkpoint will repeat the current code, or is doing that without reentering."""
-    hooks = torch._C._autograd._top_saved_tensors_default_hooks(False)
-    is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+    hooks = top_saved_tensors_hooks(False)
+    is_in_function = not (is_forward_grad_enabled() or torch.is_inference_mode_enabled())
     return is_in_function or (hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint")
 
 
 def note_call(module: nn.Module) -> None:
     """Remember a call of the script, for `is_recomputation`."""
-    if torch._C._current_graph_task_id() == -1:
+    if not is_in_backward():
         _was_checkpointed[module] = _was_checkpointed.get(module, False) or is_checkpointed()
 
 
 def is_recomputation(module: nn.Module) -> bool:
     """Return whether a checkpoint makes the current call of this module during a backward pass."""
-    if torch._C._current_graph_task_id() == -1:
+    if not is_in_backward():
         return False
     if is_checkpointed():
         return True
     # A reentrant checkpoint is an autograd function, and libraries have their own. So have some cached losses.
-    function = getattr(torch._C._current_autograd_node(), "_forward_cls", None)
+    function = custom_function_of(current_autograd_node())
     return function is CheckpointFunction or (function is not None and _was_checkpointed.get(module, True))

@@ -27,6 +27,7 @@ from paceline.model.random_states import RNG_LOCK, torch_preserved
 from paceline.model.tensor_bytes import as_bytes
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import randomness
+from paceline.torch_private import DispatchKey, address_of, dispatch_keys_after, schema_of, scoped_library
 
 OPERATORS = (
     "normal_", "uniform_", "random_", "random_.from", "random_.to", "bernoulli_.float", "bernoulli_.Tensor",
@@ -121,7 +122,7 @@ class _Kernels:
 
     @contextlib.contextmanager
     def registered(self) -> Iterator[None]:
-        with torch.library._scoped_library("aten", "IMPL") as library:
+        with scoped_library("aten", "IMPL") as library:
             for name in OPERATORS:
                 packet, _, overload = name.partition(".")
                 operator = getattr(getattr(torch.ops.aten, packet), overload or "default")
@@ -129,7 +130,7 @@ class _Kernels:
             yield
 
     def _draw(self, operator: Any, keys: Any, /, *args: Any, **kwargs: Any) -> Any:
-        schema, name = operator._schema.arguments, operator.overloadpacket.__name__.rstrip("_")
+        schema, name = schema_of(operator).arguments, operator.overloadpacket.__name__.rstrip("_")
         given = {each.name: each.default_value for each in schema}
         given |= dict(zip(given, args, strict=False)) | kwargs
         device = next((each.device for each in trees.tensors(given) if not each.is_cpu), None)
@@ -139,18 +140,18 @@ class _Kernels:
             return self._draw_on_host(operator, given, device)
         if is_common and device is None and name in self._portable and _has_portable_form(name, given):
             return _draw_portably(name, given)
-        keys = keys & torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.BackendSelect)
+        keys = keys & dispatch_keys_after(DispatchKey.BackendSelect)
         return operator.redispatch(keys, *args, **kwargs)
 
     def _draw_on_host(self, operator: Any, given: dict[str, Any], device: torch.device) -> Any:
-        written = next((each.name for each in operator._schema.arguments if each.is_write), None)
+        written = next((each.name for each in schema_of(operator).arguments if each.is_write), None)
         moved = {
             name: torch.empty_like(value, device="cpu") if name == written else trees.map_tensors(Tensor.cpu, value)
             for name, value in given.items()
         }
         if (generator := given.get("generator")) is not None and generator.device.type != "cpu":
             moved["generator"] = self.stand_in(generator)
-        positional = [moved.pop(each.name) for each in operator._schema.arguments if not each.kwarg_only]
+        positional = [moved.pop(each.name) for each in schema_of(operator).arguments if not each.kwarg_only]
         result = operator(*positional, **moved)
         if written is None:
             return trees.map_tensors(lambda each: each.to(device), result)
@@ -161,7 +162,7 @@ class _Kernels:
 
         The device's generator gets a new seed at each draw, so that even seeding it with its first seed shows.
         """
-        key, seed = generator._cdata, generator.initial_seed()  # type: ignore[attr-defined]
+        key, seed = address_of(generator), generator.initial_seed()
         expected, host = self._stand_ins.get(key, (None, None))
         if host is None or seed != expected:
             host = torch.Generator().manual_seed(seed)

@@ -9,6 +9,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from paceline.parallel import kernels
+from paceline.torch_private import schema_of
 
 CONTINUOUS_DRAWS = frozenset({"rand", "rand_like", "randn", "randn_like", "uniform", "normal", "exponential"})
 
@@ -59,7 +60,7 @@ class ConstantDraws(kernels.OperatorMode):
     ) -> tuple[Any, bool]:
         if name == "_cudnn_init_dropout_state":  # It rejects a dropout of 0. Only TorchScript's RNNs get here.
             return func(*args, **kwargs), True
-        for index, argument in enumerate(func._schema.arguments):
+        for index, argument in enumerate(schema_of(func).arguments):
             if argument.name in ("dropout_p", "dropout") or (name, argument.name) == ("native_dropout", "p"):
                 is_random = index < len(args) and args[index] > 0
                 if is_random:

@@ -16,6 +16,7 @@ from paceline.parallel import kernels
 from paceline.parallel.sharing.constant_draws import DRAW, ConstantDraws
 from paceline.parallel.sharing.placement import Unit
 from paceline.parallel.trials import written_tensors
+from paceline.torch_private import tensor_has_storage, view_base
 
 END = 2**31
 """Stands for the outer code after the last call, where a call's index is expected."""
@@ -174,7 +175,7 @@ class Dataflow(ConstantDraws):
         inputs = [] if reads_only_shape else trees.tensors((args, kwargs))
         self._check_parameters(inputs)
         written = written_tensors(func, args, kwargs)
-        if name == "copy" and args[0]._base is None:  # It replaces all values.
+        if name == "copy" and view_base(args[0]) is None:  # It replaces all values.
             self._mark_filled(_storage(args[0]))
         sources = self.sources(inputs)
         result, is_random = self.call(func, args, kwargs, self._scalar_draw if self._call is None else DRAW)
@@ -234,4 +235,4 @@ def fused_use_error(name: str) -> ModelError:
 
 def _storage(tensor: Tensor) -> object:
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-    return tensor.untyped_storage() if is_plain and torch._C._has_storage(tensor) else tensor
+    return tensor.untyped_storage() if is_plain and tensor_has_storage(tensor) else tensor

@@ -23,12 +23,22 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._C._autograd import SavedTensor
 from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
 
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.sharing.known_code import is_known_function, is_known_library, is_self_contained
+from paceline.torch_private import (
+    SavedTensor,
+    base_or_self,
+    custom_function_of,
+    next_sequence_number,
+    raw_saved_names,
+    sequence_number_of,
+    storage_address,
+    storage_use_count,
+    tensor_use_count,
+)
 
 MAX_COPIED_BYTES = 1 << 20
 """A pass that has saved more of the script's memory runs at once."""
@@ -50,7 +60,7 @@ def count_hooks() -> int:
 
 def count_nodes() -> int:
     """Return the number that this thread's next autograd node will get."""
-    return int(torch.autograd._get_sequence_nr())
+    return int(next_sequence_number())
 
 
 class BackwardReads:
@@ -106,7 +116,7 @@ class BackwardReads:
                     self._slots[memory].append((node, name, saved))
 
     def _add_function(self, context: Any) -> None:
-        function = context._forward_cls
+        function = custom_function_of(context)
         is_known = is_known_function(function)
         if not (is_known or is_self_contained(function.backward)):
             raise _Obstacle(f"{function.__name__}.backward uses variables from outside")
@@ -176,7 +186,7 @@ class BackwardReads:
 
     def _add_tensor(self, tensor: Tensor) -> int:
         """Return the tensor's storage, or 0 if that is certainly safe."""
-        base = tensor if tensor._base is None else tensor._base
+        base = base_or_self(tensor)
         if id(base) in self._safe_ids:
             return 0
         if not _is_dense(tensor):
@@ -214,7 +224,7 @@ class BackwardReads:
             return False
         storage = next(iter(holders.values())).untyped_storage()
         # The storage's Python object is one more user. Memory that NumPy has lent or borrowed is not resizable.
-        return bool(storage.resizable() and torch._C._storage_Use_Count(memory) == len(holders) + 1)
+        return bool(storage.resizable() and storage_use_count(memory) == len(holders) + 1)
 
 
 def python_parts(roots: list[Any]) -> list[Any]:
@@ -241,13 +251,13 @@ def walk_graph(pending: list[Any]) -> Iterator[Any]:
 
 def saved_slots(roots: list[Any], first_node: int) -> list[Any]:
     """Return autograd's records of saved tensors, in the nodes from a value of `count_nodes` on."""
-    nodes = [node for node in walk_graph(roots) if node._sequence_nr() >= first_node]
+    nodes = [node for node in walk_graph(roots) if sequence_number_of(node) >= first_node]
     return [saved for node in nodes for _, saved in _saved_tensors(node)]
 
 
 def _saved_tensors(node: Any) -> Iterator[tuple[str, Any]]:
     kind: Any = type(node)
-    for name in _saved_names(kind):
+    for name in raw_saved_names(kind):
         saved = getattr(node, name)
         for each in saved if isinstance(saved, tuple) else (saved,):
             if each is not None:
@@ -262,7 +272,7 @@ def count_references(tensors: dict[int, Tensor], key: int) -> int:
     >>> count_references(tensors, 0), count_references({0: view}, 0)
     (0, 1)
     """
-    return _count_raw(tensors, key) - _unreferenced_count(tensors[key]._use_count() > 1)  # type: ignore[attr-defined]
+    return _count_raw(tensors, key) - _unreferenced_count(tensor_use_count(tensors[key]) > 1)
 
 
 def _count_raw(tensors: dict[int, Tensor], key: int) -> int:
@@ -279,11 +289,6 @@ def _unreferenced_count(is_held_by_torch: bool) -> int:
     return _count_raw(tensors, 0)
 
 
-@functools.cache
-def _saved_names(kind: Any) -> list[str]:
-    return [name for name in dir(kind) if name.startswith("_raw_saved_")]
-
-
 def _is_dense(tensor: Tensor) -> bool:
     """A subclass with its own dispatch keeps its values elsewhere, and runs Python code."""
     has_dispatch = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
@@ -291,7 +296,7 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _memory_of(tensor: Tensor) -> int:
-    return int(torch._C._storage_address(tensor))  # type: ignore[attr-defined]
+    return int(storage_address(tensor))
 
 
 def _enclosed(function: Any) -> dict[str, Any]:

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._utils import _take_tensors
 
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.sharing.messages import Channel, LinkChannel
+from paceline.torch_private import take_tensors
 
 BUCKET_BYTES = 2**24
 """The size of the buckets of a blocking collective."""
@@ -127,7 +127,7 @@ def _copy_bucket(channel: Channel, joined: Tensor) -> None:
 
 def _in_buckets(tensors: Sequence[Tensor], collective: Callable[[Tensor], Any]) -> None:
     """Apply an in-place collective to many small tensors with few messages."""
-    for bucket in _take_tensors(map(_local, tensors), BUCKET_BYTES):
+    for bucket in take_tensors(map(_local, tensors), BUCKET_BYTES):
         joined = torch.cat([tensor.reshape(-1) for tensor in bucket])
         collective(joined)
         for tensor, part in zip(bucket, joined.split([tensor.numel() for tensor in bucket]), strict=True):

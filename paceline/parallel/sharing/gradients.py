@@ -26,6 +26,13 @@ from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.trials import read_clock
 from paceline.parallel.whole.hooks import PostponedHooks, has_script_hooks
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import (
+    ForceDispatchKeyGuard,
+    current_graph_task_id,
+    excluded_dispatch_keys,
+    included_dispatch_keys,
+    queue_callback,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -112,7 +119,7 @@ class SharedGradients(Backlog):
         self.hooks = PostponedHooks()
         self._ended_passes: int | None = None
         """While the hooks wait for the end of the script's backward pass, so do these calls of `after_backward`."""
-        self._dispatch_keys = torch._C._dispatch_tls_local_include_set(), torch._C._dispatch_tls_local_exclude_set()
+        self._dispatch_keys = included_dispatch_keys(), excluded_dispatch_keys()
         """Those of ordinary code. A wait may lie inside a tensor's operation, where autograd is turned off."""
 
     # The script's passes ----------------------------------------------------------------------------------------------
@@ -285,7 +292,7 @@ class SharedGradients(Backlog):
             with (
                 self._discarding_on_error("a queued backward pass"),
                 torch.inference_mode(False),
-                torch._C._ForceDispatchKeyGuard(*self._dispatch_keys),
+                ForceDispatchKeyGuard(*self._dispatch_keys),
                 using_shards(),
                 contextlib.nullcontext() if delay.snapshot is None else delay.snapshot.replayed(),
                 self.computing(is_last),
@@ -501,11 +508,11 @@ class SharedGradients(Backlog):
             self.queue.before_gradient(self._named[name])
 
     def _await_end_of_backward(self) -> None:
-        if (task := torch._C._current_graph_task_id()) == -1:
+        if (task := current_graph_task_id()) == -1:
             self._end_backward()
         elif task != self._awaited_task:
             self._awaited_task = task
-            torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+            queue_callback(self._end_backward)
 
     def _end_backward(self) -> None:
         if self._ended_passes is not None:

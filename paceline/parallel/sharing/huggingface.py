@@ -18,6 +18,7 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import capture_wrappers
 from paceline.parallel.sharing.dataflow import WITHOUT_STAGES
 from paceline.parallel.sharing.interception import Invocation
+from paceline.torch_private import forward_hooks, set_forward_hooks
 
 INNER_FLAGS = ("output_attentions", "output_router_logits")
 """These ask for tensors from inside the blocks."""
@@ -109,7 +110,7 @@ def check_planned_outputs(planned: Set[str]) -> None:
 def record_output(invocation: Invocation, output: Any) -> None:
     """Run the hooks behind `output_hidden_states` for a block that another rank has computed."""
     capture_wrappers.record(invocation.unit.module, invocation.args, output)
-    for hook in invocation.unit.module._forward_hooks.values():
+    for hook in forward_hooks(invocation.unit.module).values():
         if _is_recorder(hook):
             hook(invocation.unit.module, invocation.args, output)
 
@@ -117,13 +118,13 @@ def record_output(invocation: Invocation, output: Any) -> None:
 @contextlib.contextmanager
 def without_recording(module: nn.Module) -> Iterator[None]:
     """Suspend the hooks that `record_output` runs."""
-    hooks = module._forward_hooks
-    module._forward_hooks = OrderedDict((key, hook) for key, hook in hooks.items() if not _is_recorder(hook))
+    hooks = forward_hooks(module)
+    set_forward_hooks(module, OrderedDict((key, hook) for key, hook in hooks.items() if not _is_recorder(hook)))
     try:
         with capture_wrappers.suspended([module]):
             yield
     finally:
-        module._forward_hooks = hooks
+        set_forward_hooks(module, hooks)
 
 
 def _is_recorder(hook: Any) -> bool:

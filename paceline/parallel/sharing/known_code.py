@@ -14,6 +14,7 @@ from torch import nn
 
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.script_code import nested_code
+from paceline.torch_private import forward_hooks, forward_pre_hooks
 
 KNOWN_LIBRARIES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers", "bitsandbytes", "diffusers"})
 """Their layers and autograd functions read only their arguments, and the state of the model."""
@@ -51,7 +52,7 @@ def is_known_function(function: type) -> bool:
 
 def is_known_layer(module: nn.Module) -> bool:
     """Return whether a module's class, hooks and callable attributes are known libraries'. It ignores submodules."""
-    called = [type(module), *module._forward_pre_hooks.values(), *module._forward_hooks.values()]
+    called = [type(module), *forward_pre_hooks(module).values(), *forward_hooks(module).values()]
     for value in filter(callable, vars(module).values()):
         while isinstance(value, ForwardWrapper):
             value = value.__wrapped__

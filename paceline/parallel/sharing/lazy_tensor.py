@@ -17,9 +17,21 @@ from weakref import WeakSet
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from paceline.errors import ScriptError
+from paceline.torch_private import (
+    DisableTorchDispatch,
+    DisableTorchFunctionSubclass,
+    aten_to_copy,
+    disabled_torch_function,
+    make_subclass,
+    make_wrapper_subclass,
+    schema_of,
+    tree_flatten,
+    tree_leaves,
+    tree_map_only,
+    tree_unflatten,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +115,7 @@ def meta(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
 class LazyTensor(Tensor):
     """A view of `values`, which have the layout of the meta tensor `base`. Autograd sees an ordinary tensor."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    __torch_function__ = disabled_torch_function
 
     elements: Values
     base: Tensor
@@ -112,9 +124,7 @@ class LazyTensor(Tensor):
     def __new__(cls, values: Values, base: Tensor, device: torch.device, geometry: Tensor | None = None) -> LazyTensor:
         at = base if geometry is None else geometry
         with torch.inference_mode(False):  # A view of a normal tensor must not be an inference tensor.
-            self = Tensor._make_wrapper_subclass(
-                cls, at.shape, at.stride(), at.storage_offset(), dtype=at.dtype, device=device
-            )
+            self = make_wrapper_subclass(cls, at.shape, at.stride(), at.storage_offset(), dtype=at.dtype, device=device)
         self.elements, self.base, self.geometry = values, base, at
         return self
 
@@ -148,7 +158,7 @@ class LazyTensor(Tensor):
             return _reshape_in_place(func, first, args[1:], kwargs)
         args, kwargs = tree_map_only(cls, cls.local, (args, kwargs))
         result = func(*args, **kwargs)
-        return first if isinstance(first, cls) and result is args[0] and func._schema.is_mutable else result
+        return first if isinstance(first, cls) and result is args[0] and schema_of(func).is_mutable else result
 
     # These bypass the dispatcher.
 
@@ -206,7 +216,7 @@ def _reshape_in_place(func: Any, tensor: LazyTensor, args: Any, kwargs: dict[str
         what = f"{name}() replaces the memory of a model output that is on another machine"
         raise ScriptError(what, "clone() it first")
     at = tensor.geometry = func(tensor.geometry.detach(), *args, **kwargs)
-    with torch._C._DisableTorchDispatch():
+    with DisableTorchDispatch():
         tensor.as_strided_(at.shape, at.stride(), at.storage_offset())
     return tensor
 
@@ -226,7 +236,7 @@ def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     fetched = [each for each in pending if each.elements.is_fetched]
     holders = {each.elements.holder for each in fetched}
     # Mixed precision casts all outputs. Any other operation fetches here, where all machines still are.
-    is_cast = func is torch.ops.aten._to_copy.default and kwargs.keys() == {"dtype"}
+    is_cast = func is aten_to_copy and kwargs.keys() == {"dtype"}
     if len(holders) > 1 or (None in holders and not is_cast) or not _may_wait(func, tensors, fetched or pending):
         return NotImplemented
     try:
@@ -241,7 +251,7 @@ def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         if not isinstance(first, LazyTensor) or leaves[0].dtype != first.dtype or first.is_complex():
             return NotImplemented
         return tree_map_only(Tensor, lambda at: LazyTensor(first.elements, first.base, first.device, at), likes)
-    if func._schema.is_mutable:
+    if schema_of(func).is_mutable:
         return NotImplemented if fetched else _record_write(func, args, kwargs, pending)
     holder = next(iter(holders), None)
     results: list[Values] | None
@@ -322,7 +332,7 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
         with torch.no_grad(), torch.inference_mode(False), torch.autocast(pending[0].device.type, enabled=False):
             args, kwargs = tree_unflatten([get() for get in sources], structure)
             sources.clear()
-            if func._schema.is_mutable:
+            if schema_of(func).is_mutable:
                 args = [args[0].clone(), *args[1:]]
             return [each.detach() for each in tree_leaves(func(*args, **kwargs))]
 
@@ -333,7 +343,7 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
 
 def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTensor]) -> Any:
     """Record an operation such as `loss /= 8`, which rewrites all elements of its first operand."""
-    target, written = args[0], [each.is_write for each in func._schema.arguments]
+    target, written = args[0], [each.is_write for each in schema_of(func).arguments]
     if target is not pending[0] or not written[0] or any(written[1:]):
         return NotImplemented
     is_whole = (target.shape, target.stride()) == (target.base.shape, target.base.stride())
@@ -351,14 +361,14 @@ class UnknownShape(Tensor):
 
     @staticmethod
     def of(dtype: torch.dtype, device: torch.device, arrive: Callable[[], Tensor]) -> UnknownShape:
-        tensor = Tensor._make_subclass(UnknownShape, torch.empty(0, dtype=dtype, device=device))
+        tensor = make_subclass(UnknownShape, torch.empty(0, dtype=dtype, device=device))
         tensor.arrive = functools.cache(arrive)
         return tensor
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(getattr(func, "__self__", None), "__name__", "") in ("dtype", "device", "layout", "is_nested"):
-            with torch._C.DisableTorchFunctionSubclass():
+            with DisableTorchFunctionSubclass():
                 return func(*args)
         args, kwargs = tree_map_only(cls, lambda each: each.arrive(), (args, kwargs or {}))
         if (name := getattr(func, "__name__", "")) in vars(LazyTensor) and isinstance(args[0], LazyTensor):

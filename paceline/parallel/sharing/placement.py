@@ -12,13 +12,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.dropout import _DropoutNd
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
 from paceline.log import notice
 from paceline.parallel.quantized import set_values
 from paceline.parallel.spare_weights import SpareWeights
+from paceline.torch_private import DropoutBase, forward_hooks, forward_pre_hooks, own_modules
 
 LARGE_LAYER_ELEMENTS = 2**20
 """An embedding or linear layer of this size outside the blocks is not replicated."""
@@ -44,8 +44,8 @@ class Unit:
     def only_reads_weights(self) -> bool:
         """Whether it is one of PyTorch's own embeddings or linear layers, which a trial may run on a mapped file."""
         module = self.module
-        is_plain = type(module).forward in (nn.Linear.forward, nn.Embedding.forward) and not module._modules
-        has_hooks = module._forward_hooks or module._forward_pre_hooks
+        is_plain = type(module).forward in (nn.Linear.forward, nn.Embedding.forward) and not own_modules(module)
+        has_hooks = forward_hooks(module) or forward_pre_hooks(module)
         return is_plain and not has_hooks and getattr(module, "max_norm", None) is None
 
 
@@ -82,7 +82,7 @@ class Placement:
         in_blocks = {module for block in blocks for module in block.modules()}
         ranks: dict[nn.Module, int | None] = dict.fromkeys(blocks, 0)
         # Stages must agree on a dropout mask in outer code, so one of them computes the result and passes it on.
-        ranks |= {each: None for each in names if isinstance(each, _DropoutNd) and each.p and each not in in_blocks}
+        ranks |= {each: None for each in names if isinstance(each, DropoutBase) and each.p and each not in in_blocks}
         ranks |= {block: None for block in blocks if blocks.count(block) > 1 and not block.state_dict()}
         outer_layers = _place_outer_layers(model, in_blocks, parallel) | dict.fromkeys(head, 0)
         medium = _place_outer_layers(model, in_blocks, parallel, is_medium=True) if owns_medium_layers else {}

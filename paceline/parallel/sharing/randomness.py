@@ -10,6 +10,7 @@ import xxhash
 
 from paceline.model.random_states import python_preserved, torch_preserved
 from paceline.model.tensor_bytes import as_bytes
+from paceline.torch_private import DisableTorchFunction
 
 OWN_STREAM = 0x6F776E73
 """The upper half of the seed of numbers that only one rank draws. The CPU's generator ignores that half."""
@@ -19,7 +20,7 @@ _marks: list[int] = []
 
 
 def draw_seed() -> int:
-    with torch._C.DisableTorchFunction():  # It is no part of the pass that a mode may be observing.
+    with DisableTorchFunction():  # It is no part of the pass that a mode may be observing.
         return int(torch.randint(2**31, (), device="cpu"))
 
 

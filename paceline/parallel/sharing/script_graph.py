@@ -18,6 +18,13 @@ from paceline.parallel.sharing.delays import walk_graph
 from paceline.parallel.sharing.known_code import is_known_function
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, with_values
 from paceline.parallel.whole import reach
+from paceline.torch_private import (
+    current_graph_task_id,
+    custom_function_of,
+    is_checkpoint_valid,
+    is_graph_kept,
+    queue_callback,
+)
 
 GradientScope = Callable[[list[Tensor]], AbstractContextManager[None]]
 Backward = Callable[[Sequence[Tensor | None]], list[Tensor | None]]
@@ -96,9 +103,9 @@ class Collector:
 
     def _of_current_task(self, way: str) -> Collected:
         _check_plain_backward(way)
-        if (task := torch._C._current_graph_task_id()) not in self._by_task:
-            self._by_task[task], keeps_graph = {}, torch._C._autograd._get_current_graph_task_keep_graph()
-            torch.autograd.Variable._execution_engine.queue_callback(lambda: self._start(task, keeps_graph))
+        if (task := current_graph_task_id()) not in self._by_task:
+            self._by_task[task], keeps_graph = {}, is_graph_kept()
+            queue_callback(lambda: self._start(task, keeps_graph))
         return self._by_task[task]
 
     def _start(self, task: int, keeps_graph: bool) -> None:
@@ -127,7 +134,7 @@ def attach(
             raise RuntimeError(FREED_GRAPH) if may_repeat else second_backward_error(way)
         if not may_repeat:
             return unused.pop()(gradients)
-        keeps_graph = torch._C._autograd._get_current_graph_task_keep_graph()
+        keeps_graph = is_graph_kept()
         return (unused[0] if keeps_graph else unused.pop())(gradients, keeps_graph)
 
     return _attached(once, makers, reach.anchor(), *trees.differentiable(arguments))
@@ -135,7 +142,7 @@ def attach(
 
 def is_attached(tensor: Tensor, arguments: Any) -> bool:
     """Return whether nothing but the machines' work lies between `arguments` and a tensor."""
-    if (node := tensor.grad_fn) is None or getattr(node, "_forward_cls", None) is not _SharedBackward:
+    if (node := tensor.grad_fn) is None or custom_function_of(node) is not _SharedBackward:
         return False
     inputs = [torch.autograd.graph.get_gradient_edge(each).node for each in trees.differentiable(arguments)]
     return all(each in inputs for each, _ in node.next_functions[1:])
@@ -165,7 +172,7 @@ def warn_of_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], has_
     """
     outside = set(walk_graph([each.grad_fn for each in inputs]))
     nodes = [node for node in walk_graph([each.grad_fn for each in outputs]) if node not in outside]
-    functions = [node._forward_cls for node in nodes if hasattr(node, "_forward_cls")]
+    functions = list(filter(None, map(custom_function_of, nodes)))
     names = [f"{each.__name__}.backward" for each in functions if not is_known_function(each)]
     if name := "a gradient hook" if has_hooks else min(names, default=""):
         notice(
@@ -181,7 +188,7 @@ def second_backward_error(way: str) -> ScriptError:
 
 
 def _check_plain_backward(way: str) -> None:
-    if torch.is_grad_enabled() or not (torch.autograd._is_checkpoint_valid() or reach.is_restricted()):
+    if torch.is_grad_enabled() or not (is_checkpoint_valid() or reach.is_restricted()):
         what = f"{way} does not support torch.autograd.grad(), backward(inputs=...) or create_graph=True"
         raise ScriptError(what, f"call loss.backward(), or train without {way}")
 

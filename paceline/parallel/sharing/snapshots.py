@@ -10,13 +10,25 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules import module as hook_tables
 
 from paceline.model import dirty_tracking, trees
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.script_code import is_script_class
 from paceline.parallel.sharing.known_code import is_known_layer, origin_of, package_of
+from paceline.torch_private import (
+    backward_hooks,
+    backward_pre_hooks,
+    forward_hooks,
+    forward_pre_hooks,
+    global_backward_hooks,
+    global_forward_hooks,
+    global_forward_pre_hooks,
+    own_buffers,
+    own_parameters,
+    version_of,
+    version_or_zero,
+)
 
 MAX_COMPARED_ELEMENTS = 2**22
 """A larger buffer, such as a quantized weight, is watched only by its version counter."""
@@ -45,7 +57,7 @@ class Snapshot:
         self._module = module
         self._buffers = {name: (each, _version(each)) for name, each in module.named_buffers()}
         self._parameters = [
-            dict.values(each._parameters) for each in self._state.modules if isinstance(each._parameters, dict)
+            dict.values(own_parameters(each)) for each in self._state.modules if isinstance(own_parameters(each), dict)
         ]
 
     @property
@@ -60,9 +72,9 @@ class Snapshot:
         modules = self._state.modules
         packages = FOLLOWED_PACKAGES | {package_of(type(each)) for each in modules}
         forward = [
-            hook for each in modules[1:] for hook in (*each._forward_pre_hooks.values(), *each._forward_hooks.values())
+            hook for each in modules[1:] for hook in (*forward_pre_hooks(each).values(), *forward_hooks(each).values())
         ]
-        backward = any(each._backward_hooks or each._backward_pre_hooks for each in modules[1:])
+        backward = any(backward_hooks(each) or backward_pre_hooks(each) for each in modules[1:])
         return backward or any(
             package_of(hook) not in packages and not is_script_class(origin_of(hook)) for hook in forward
         )
@@ -77,15 +89,15 @@ class Snapshot:
         return [
             attributes,
             *map(_version, weights),
-            *((each.values._version, each.writes) for each in aliases if each is not None),
+            *((version_of(each.values), each.writes) for each in aliases if each is not None),
         ]
 
     def effects(self) -> tuple[Effects, dict[str, Tensor]]:
         """Return what has changed since the snapshot, and the buffers among that."""
         tables = (
-            hook_tables._global_forward_pre_hooks,
-            hook_tables._global_forward_hooks,
-            hook_tables._global_backward_hooks,
+            global_forward_pre_hooks,
+            global_forward_hooks,
+            global_backward_hooks,
         )
         if self._has_unfollowed_hooks or any(
             package_of(hook) != "paceline" for each in tables for hook in each.values()
@@ -109,7 +121,7 @@ class Snapshot:
 
     def covers(self, modules: Iterable[nn.Module]) -> bool:
         """Return whether `replayed` brings back all that a call of these modules reads, apart from their weights."""
-        tables = hook_tables._global_forward_pre_hooks, hook_tables._global_forward_hooks
+        tables = global_forward_pre_hooks, global_forward_hooks
         has_global_hooks = any(package_of(hook) != "paceline" for each in tables for hook in each.values())
         return not has_global_hooks and self._covered.issuperset(modules)
 
@@ -117,7 +129,7 @@ class Snapshot:
     def _covered(self) -> set[nn.Module]:
         def is_covered(module: nn.Module) -> bool:
             # Large integers are quantized weights, which no script writes.
-            floats = [each for each in module._buffers.values() if each is not None and each.is_floating_point()]
+            floats = [each for each in own_buffers(module).values() if each is not None and each.is_floating_point()]
             return is_known_layer(module) and all(each.numel() <= MAX_COMPARED_ELEMENTS for each in floats)
 
         others = {each for each in self._state.modules if not is_covered(each)}
@@ -153,4 +165,4 @@ def load_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
 
 
 def _version(tensor: Tensor) -> int:
-    return 0 if tensor.is_inference() else int(tensor._version)
+    return version_or_zero(tensor)

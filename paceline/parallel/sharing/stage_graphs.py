@@ -11,12 +11,12 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from paceline.model import trees
 from paceline.parallel.sharing.dataflow import side_channel_error
 from paceline.parallel.sharing.delays import count_nodes, walk_graph
+from paceline.torch_private import DisableTorchFunctionSubclass, sequence_number_of
 
 
 class StageGraphs:
@@ -41,10 +41,10 @@ class StageGraphs:
         """Raise ModelError if the script's backward pass from these tensors would enter one of the parts."""
         if not self._ranges:
             return
-        with torch._C.DisableTorchFunctionSubclass():  # An output that has not arrived must not be awaited.
+        with DisableTorchFunctionSubclass():  # An output that has not arrived must not be awaited.
             nodes = [each.grad_fn for each in trees.leaves(roots) if isinstance(each, Tensor)]
         for node in walk_graph(nodes):
-            number = node._sequence_nr()
+            number = sequence_number_of(node)
             index = bisect.bisect_right(self._ranges, number, key=lambda each: each[0]) - 1
             if index >= 0 and number < self._ranges[index][1] and not _is_cast_weight(node):
                 raise side_channel_error(self._ranges[index][2])

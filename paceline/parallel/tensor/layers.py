@@ -11,6 +11,7 @@ from torch import nn
 
 from paceline.config.tensor_styles import Style
 from paceline.errors import ModelError
+from paceline.torch_private import own_parameters
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ def leaf_layers(name: str, layer: Any, style: Style) -> list[Any]:
 
 
 def _is_plain(layer: Any, style: Style) -> bool:
-    weight = layer._parameters.get("weight")  # Parametrized and pruned layers compute theirs.
+    weight = own_parameters(layer).get("weight")  # Parametrized and pruned layers compute theirs.
     if type(weight) is not nn.Parameter or "forward" in vars(layer):
         return False
     if style.kind == "embedding":

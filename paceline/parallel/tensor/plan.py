@@ -22,6 +22,7 @@ from paceline.config.tensor_styles import STYLES, Style, parse_style
 from paceline.errors import ModelError
 from paceline.parallel.blocks import find_block_lists
 from paceline.parallel.tensor.layers import TensorSplit, linear_features, parameter_splits
+from paceline.torch_private import own_parameters
 
 Plan = dict[str, Style]
 """Styles by the full name of a module or an integer attribute."""
@@ -219,7 +220,7 @@ def _declared_table(model: nn.Module) -> dict[str, str]:
 
 def _expand(module: nn.Module, patterns: list[str]) -> Iterator[str]:
     first, *rest = patterns
-    if not rest and (first in module._parameters or type(vars(module).get(first)) is int):
+    if not rest and (first in own_parameters(module) or type(vars(module).get(first)) is int):
         yield first
     for name, child in module.named_children():
         if fnmatchcase(name, first):

@@ -15,6 +15,7 @@ from paceline.config.tensor_styles import Style
 from paceline.errors import ModelError
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.tensor.collectives import sum_gradient
+from paceline.torch_private import is_in_backward, version_of
 
 
 class SplitRegion(ForwardWrapper):
@@ -66,10 +67,10 @@ class SplitRegion(ForwardWrapper):
         if not (value.requires_grad and torch.is_grad_enabled()):
             return value
         for known, version, entered in self._inputs:
-            if known is value and version == value._version:
+            if known is value and version == version_of(value):
                 return entered
         entered = sum_gradient(value, self._mesh)
-        self._inputs.append((value, value._version, entered))
+        self._inputs.append((value, version_of(value), entered))
         return entered
 
     def _generator(self) -> torch.Generator:
@@ -113,7 +114,7 @@ class SplitRegion(ForwardWrapper):
 
     def _check_caller(self, name: str, *_: object) -> None:
         """Other callers, such as an autoencoder's `encode` method, would silently get one rank's features."""
-        is_recomputing = torch._C._current_graph_task_id() != -1
+        is_recomputing = is_in_backward()
         if self._is_owner_running or is_recomputing or not self.is_split:
             return
         if self.on_outside_call is not None and not self._divided:  # The caller may have read a divided attribute.

@@ -16,6 +16,7 @@ from paceline.parallel.tensor.collectives import gather_features, split_features
 from paceline.parallel.tensor.layers import TensorSplit, is_transposed, parameter_splits
 from paceline.parallel.tensor.plan import Plan, region_name
 from paceline.parallel.tensor.region import SplitRegion
+from paceline.torch_private import own_parameters
 
 
 def split_layers(
@@ -45,7 +46,7 @@ def split_layers(
             else:
                 region.add_boundary(name, target, style)
         for leaf in target.modules() if style.splits_weight else ():
-            if isinstance(leaf._parameters.get("weight"), DTensor):
+            if isinstance(own_parameters(leaf).get("weight"), DTensor):
                 leaf.forward = partial(_FORWARDS[style.kind], leaf, mesh, style, region)
     return splits, regions
 
@@ -115,8 +116,8 @@ def _with_summed_gradients(
     if not region.is_split:
         return forward(*args, **kwargs)
     parameters = dict(module.named_parameters(recurse=False))
-    module._parameters.update({name: sum_gradient(value, mesh) for name, value in parameters.items()})
+    own_parameters(module).update({name: sum_gradient(value, mesh) for name, value in parameters.items()})
     try:
         return forward(*args, **kwargs)
     finally:
-        module._parameters.update(parameters)
+        own_parameters(module).update(parameters)

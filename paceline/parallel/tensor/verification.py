@@ -21,8 +21,6 @@ from torch import distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import _disable_current_modes
-from torch.utils._pytree import tree_leaves
 
 from paceline import log
 from paceline.errors import ModelError
@@ -33,6 +31,7 @@ from paceline.parallel.model_state import ModelState
 from paceline.parallel.tensor.plan import FALLBACK, Plan, block_name, region_name, subplan
 from paceline.parallel.tensor.region import SplitRegion
 from paceline.parallel.tensor.splitting import split_layers
+from paceline.torch_private import BatchNormBase, disable_current_modes, tree_leaves
 
 _AGREEMENT = 1e-4
 """A relative error below this passes at once. After a larger one in float32, which a ReLU near zero can cause,
@@ -235,7 +234,7 @@ class _BlockCheck:
 
     def _check_dropout(self, block: nn.Module, arguments: _Arguments) -> None:
         for module in block.modules():  # Batch norm cannot train on the single example of some evaluations.
-            module.training = not isinstance(module, nn.modules.batchnorm._BatchNorm)
+            module.training = not isinstance(module, BatchNormBase)
         with torch.no_grad():
             outputs = _floats(block(*arguments[0], **arguments[1]))
         if self._differs_between_ranks(outputs):
@@ -294,7 +293,7 @@ def _is_hooks(name: str, value: object) -> bool:
 def _isolated(device: torch.device) -> Iterator[None]:
     """Suspend the caller's autograd mode, autocast, TF32 and recomputation, and keep its random state."""
     with (
-        _disable_current_modes(),  # The pipeline's probe would turn the random weights into constants.
+        disable_current_modes(),  # The pipeline's probe would turn the random weights into constants.
         torch.inference_mode(False),
         torch.enable_grad(),
         torch.autocast(device.type, enabled=False),

@@ -40,6 +40,7 @@ from paceline.parallel.turns.delay_audit import DelayAudit
 from paceline.parallel.turns.replay import Replay
 from paceline.parallel.turns.rotation import Rotation, size_of
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import top_saved_tensors_hooks, version_or_zero
 
 
 class Report(NamedTuple):
@@ -178,7 +179,7 @@ class PassesInTurn(WayRunner):
 
     def forward(self, call: Call) -> Any:
         # A checkpoint around the call, or an input with a graph, needs the gradient on every machine at once.
-        is_checkpointed = torch._C._autograd._top_saved_tensors_default_hooks(False) is not None
+        is_checkpointed = top_saved_tensors_hooks(False) is not None
         if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
             return self.whole(call)
         if self._has_stopped_sharing or self._shared.own_inputs.differ(call):
@@ -479,7 +480,7 @@ class _Surroundings:
 
     def _read_marks(self) -> list[Any]:
         tensors = [each for each in trees.walk(self._arguments, enters_objects=True) if isinstance(each, Tensor)]
-        versions = [0 if each.is_inference() else each._version for each in tensors]
+        versions = [version_or_zero(each) for each in tensors]
         return [versions, self._snapshot.weight_stamps(), python_random_states()]
 
     def effects(self, originals: Any) -> Effects:

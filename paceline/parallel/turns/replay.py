@@ -16,6 +16,7 @@ from paceline.parallel.sharing.delays import count_hooks
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.sharing.snapshots import Snapshot
 from paceline.parallel.whole.scope import using_shards
+from paceline.torch_private import version_or_zero
 
 
 class Replay:
@@ -87,7 +88,7 @@ class Replay:
 
 
 def _versions(arguments: Any) -> list[int]:
-    return [0 if each.is_inference() else each._version for each in trees.tensors(arguments)]
+    return [version_or_zero(each) for each in trees.tensors(arguments)]
 
 
 def _error(reason: str) -> ModelError:

@@ -6,15 +6,13 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from paceline.parallel.whole.scope import using_shards
-
-_hook_tables = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+from paceline.torch_private import get_tensor_hooks
 
 
 class ScriptHook:
@@ -81,7 +79,7 @@ class PostponedHooks:
 
     def _postpone(self, parameters: Sequence[Tensor]) -> None:
         for parameter in parameters:
-            before, after = map(_own, _hook_tables(parameter))
+            before, after = map(_own, get_tensor_hooks(parameter))
             if before or after:
                 self._hooked.append(_Hooked(parameter, before, after))
                 self.earlier[parameter] = parameter.grad
@@ -116,7 +114,7 @@ class PostponedHooks:
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:
     """Return whether the script has a gradient hook on a parameter. Every pass asks, so the loops run in C."""
-    tables = filter(None, chain.from_iterable(map(_hook_tables, parameters)))
+    tables = filter(None, chain.from_iterable(map(get_tensor_hooks, parameters)))
     return ScriptHook in map(type, chain.from_iterable(each.values() for each in tables))
 
 

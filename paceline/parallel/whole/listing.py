@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, islice
-from operator import attrgetter
 from typing import Any
 
 import torch
 from torch import nn
 
 from paceline.parallel.whole.scope import is_using_shards
-
-_tables_of = attrgetter("_modules", "_parameters")
+from paceline.torch_private import LISTING_METHOD, get_modules_and_parameters
 
 
 def inherits(module: nn.Module, *methods: str) -> bool:
@@ -56,13 +54,14 @@ class ParameterListing:
 
     def _read_entry_ids(self) -> list[int]:
         """The cached lists and the shards keep the entries alive, so no other object can take one of their ids."""
-        tables: Iterator[Any] = filter(None, chain.from_iterable(map(_tables_of, self._modules)))
+        tables: Iterator[Any] = filter(None, chain.from_iterable(map(get_modules_and_parameters, self._modules)))
         return list(map(id, chain.from_iterable(map(dict.values, tables))))
 
 
 def is_ordinary(model: nn.Module) -> bool:
     """Return whether plain dicts decide which parameters a model lists. TorchScript's modules have other tables."""
-    return inherits(model, "named_parameters", "_named_members") and all(
-        inherits(module, "named_modules") and all(isinstance(table, dict) for table in _tables_of(module))
+    return inherits(model, "named_parameters", LISTING_METHOD) and all(
+        inherits(module, "named_modules")
+        and all(isinstance(table, dict) for table in get_modules_and_parameters(module))
         for module in model.modules()
     )

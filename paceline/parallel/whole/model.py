@@ -27,6 +27,15 @@ from paceline.parallel.whole.parameter import Binding, WholeGradient, WholeParam
 from paceline.parallel.whole.scope import is_using_shards, using_shards
 from paceline.parallel.whole.tensor import BEFORE_PREPARE
 from paceline.parallel.whole.values import WHOLE_BLOCK, copy_from_rank
+from paceline.torch_private import (
+    CONVERT_METHOD,
+    convert_tensors,
+    load_state_dict_post_hooks,
+    own_buffers,
+    own_parameters,
+    set_own_parameters,
+    version_of,
+)
 
 
 class WholeParameters:
@@ -55,13 +64,14 @@ class WholeParameters:
         Tensor.full_tensor = lambda self: self  # type: ignore[attr-defined]
         by_id = {id(shard.parameter): binding for shard, binding in self.bindings.items()}
         for module in model.modules():
-            if own := {key: by_id[id(each)] for key, each in module._parameters.items() if id(each) in by_id}:
-                table = module._parameters = _ParameterTable(module._parameters, own, fsdp)
+            if own := {key: by_id[id(each)] for key, each in own_parameters(module).items() if id(each) in by_id}:
+                table = _ParameterTable(own_parameters(module), own, fsdp)
+                set_own_parameters(module, table)
                 if type(module).__setattr__ is nn.Module.__setattr__:  # FSDP assigns attributes of other modules.
                     vars(module)["register_parameter"] = functools.partial(table.register, module)
-            vars(module)["_apply"] = functools.partial(self._convert, module)
+            vars(module)[CONVERT_METHOD] = functools.partial(self._convert, module)
             # After loading, `fully_shard` adopts whatever it finds in the module.
-            hooks = module._load_state_dict_post_hooks
+            hooks = load_state_dict_post_hooks(module)
             hooks.update({key: using_shards()(hook) for key, hook in hooks.items()})
         # Under FSDP, the parameters that a module shows also depend on whether the model is running.
         if fsdp is None and inherits(model, "parameters") and is_ordinary(model):
@@ -80,9 +90,11 @@ class WholeParameters:
             is_moved |= sample.device != parameter.device
         if is_moved:
             with using_shards():
-                return type(module)._apply(module, fn, recurse)
+                return convert_tensors(module, fn, recurse)
         for each in module.modules() if recurse else [module]:
-            each._buffers.update({key: fn(buffer) for key, buffer in each._buffers.items() if buffer is not None})
+            own_buffers(each).update(
+                {key: fn(buffer) for key, buffer in own_buffers(each).items() if buffer is not None}
+            )
         return module
 
     # Gradients --------------------------------------------------------------------------------------------------------
@@ -113,7 +125,7 @@ class WholeParameters:
     def check_assigned(self) -> None:
         """Raise ModelError if the script has changed a tensor that in one process would be a parameter's memory."""
         for (binding, attribute), (probe, version) in self.assigned.items():
-            if probe._version != version:
+            if version_of(probe) != version:
                 name = f"{binding.shard.name}.{attribute}"
                 what = f"a tensor was changed after it was assigned to {name}, and a split model has only a copy of it"
                 raise ModelError(what, f"write to {name} itself, or assign a clone()")

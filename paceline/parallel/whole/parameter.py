@@ -13,7 +13,6 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import tree_map_only
 from torch.utils.hooks import RemovableHandle
 
 from paceline.errors import ModelError
@@ -26,8 +25,16 @@ from paceline.parallel.whole.hooks import ScriptHook
 from paceline.parallel.whole.scope import is_using_shards, using_shards
 from paceline.parallel.whole.tensor import BEFORE_PREPARE, WholeTensor
 from paceline.parallel.whole.values import SplitValues
+from paceline.torch_private import (
+    DisableTorchFunctionSubclass,
+    TensorBase,
+    backward_hooks,
+    post_accumulate_grad_hooks,
+    tree_map_only,
+    version_of,
+)
 
-plainly = torch._C.DisableTorchFunctionSubclass
+plainly = DisableTorchFunctionSubclass
 
 _METADATA = frozenset(
     {"__get__", "__set__", "__len__", "size", "dim", "numel", "element_size", "is_floating_point", "is_complex"}
@@ -79,8 +86,8 @@ class Binding:
         self.values = SplitValues(shard.name, shard, shard.parameter)
         handle, self.script_class = shard.handle, type(shard.handle)
         vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
-        after_accumulation = handle._post_accumulate_grad_hooks or {}
-        before_accumulation = handle._backward_hooks or {}
+        after_accumulation = post_accumulate_grad_hooks(handle) or {}
+        before_accumulation = backward_hooks(handle) or {}
         for key, hook in before_accumulation.items():
             _, before_accumulation[key] = self.hook_shard(hook)
         for hook in after_accumulation.values():
@@ -219,7 +226,7 @@ class Binding:
         if type(value) is Tensor and value.layout is torch.strided and not value.is_inference():
             probe = value.detach()  # shares the version counter
             PLAIN_DATA.__set__(probe, value.new_empty(0))
-            self._gradients.assigned[self, attribute] = probe, probe._version
+            self._gradients.assigned[self, attribute] = probe, version_of(probe)
 
     def check_fits(self, value: Tensor, attribute: str) -> None:
         """Raise ModelError unless the value has the parameter's shape and dtype."""
@@ -272,8 +279,8 @@ class Binding:
         if self.is_open:
             return
         with plainly():
-            whole = torch._C.TensorBase.grad.__get__(handle)  # type: ignore[union-attr]
-            torch._C.TensorBase.grad.__set__(handle, None)  # type: ignore[union-attr]
+            whole = TensorBase.grad.__get__(handle)
+            TensorBase.grad.__set__(handle, None)
         shard = self.shard
         self._gradients.has_gradient[self] = True
         if not shard.is_replicated:  # The stage's own terms come first, whenever it computes them.
@@ -287,7 +294,7 @@ class Binding:
         else:
             earlier.add_(part)
         with contextlib.nullcontext() if shard.mesh.parallel.pipeline == 1 else using_shards():
-            for hook in list((shard.parameter._post_accumulate_grad_hooks or {}).values()):
+            for hook in list((post_accumulate_grad_hooks(shard.parameter) or {}).values()):
                 hook(shard.parameter)
 
 
@@ -519,6 +526,6 @@ def _backward_into(outputs: Any, inputs: Any, grad_tensors: Any = None, **option
             continue
         leaf.grad = found.clone() if leaf.grad is None else leaf.grad + found
         trained = leaf.binding.shard.parameter if isinstance(leaf, WholeParameter) else leaf
-        for hook in list((trained._post_accumulate_grad_hooks or {}).values()):
+        for hook in list((post_accumulate_grad_hooks(trained) or {}).values()):
             if not is_own_hook(hook):
                 hook(trained)

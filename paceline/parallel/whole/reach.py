@@ -19,6 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.parallel.shards import ParameterShard
+from paceline.torch_private import DisableTorchFunctionSubclass
 
 _anchors = WeakIdKeyDictionary()
 """By module. Like the variables below, it is not thread-local, because autograd may continue in another thread."""
@@ -90,7 +91,7 @@ def grad(outputs: Any, inputs: Sequence[Any], **options: Any) -> list[Tensor | N
     found: list[Tensor | None] = list(torch.autograd.grad(outputs, _edges(inputs), **options))
     if not wants_zeros:
         return found
-    with torch._C.DisableTorchFunctionSubclass():
+    with DisableTorchFunctionSubclass():
         return [torch.zeros_like(leaf) if each is None else each for leaf, each in zip(inputs, found, strict=True)]
 
 
@@ -99,7 +100,7 @@ def _edges(inputs: Collection[Any]) -> Any:
 
     Disabling their `__torch_function__` would not do, because hooks and activation checkpoints compute with them.
     """
-    with torch._C.DisableTorchFunctionSubclass():
+    with DisableTorchFunctionSubclass():
         return [get_gradient_edge(each) if isinstance(each, nn.Parameter) else each for each in inputs]
 
 

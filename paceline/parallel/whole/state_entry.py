@@ -6,14 +6,13 @@ import re
 from copy import deepcopy
 from typing import Any
 
-import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from paceline.errors import ModelError
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.shards import ParameterShard, TensorShard
 from paceline.parallel.whole.values import SplitValues, shares_tensors
+from paceline.torch_private import DisableTorchFunctionSubclass, is_alias_of, tree_leaves, tree_map_only, version_of
 
 IN_PLACE = re.compile(r".*[^_]_|__setitem__|__i(add|sub|mul|truediv|div|pow)__")
 
@@ -22,11 +21,11 @@ class _Copy:
     """A gathered copy of a parameter or buffer, and the digest that this rank's part of it had."""
 
     def __init__(self, shard: TensorShard, whole: Tensor) -> None:
-        self.shard, self.whole, self.version = shard, whole, whole._version
+        self.shard, self.whole, self.version = shard, whole, version_of(whole)
         self._digest = self._current_digest()
 
     def write_back(self) -> None:
-        shard, self.version = self.shard, self.whole._version
+        shard, self.version = self.shard, version_of(self.whole)
         tensor = shard.parameter if isinstance(shard, ParameterShard) else shard.value
         values, is_stale = SplitValues(shard.name, shard, tensor), self._digest != self._current_digest()
         values.check_same_operands([self.whole])
@@ -53,7 +52,7 @@ class StateEntry(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         copies = dict.fromkeys(each.copy for each in tree_leaves((args, kwargs)) if isinstance(each, cls))
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             if func is Tensor.__deepcopy__:
                 return deepcopy(Tensor.as_subclass(args[0], Tensor), args[1])
             if func in (Tensor.__reduce_ex__, Tensor.__repr__, Tensor.__format__):
@@ -61,9 +60,9 @@ class StateEntry(Tensor):
             args, kwargs = _on_one_device(func, args, kwargs or {})
             result = func(*args, **kwargs)
             for copy in copies:
-                if copy.whole._version != copy.version:
+                if version_of(copy.whole) != copy.version:
                     copy.shard.maybe_solo("writing to a state dict", copy.write_back)
-                if type(result) is Tensor and torch._C._is_alias_of(result, copy.whole):  # type: ignore[attr-defined]
+                if type(result) is Tensor and is_alias_of(result, copy.whole):
                     result = _entry(copy, result)
         return result
 

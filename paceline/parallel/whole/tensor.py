@@ -13,13 +13,21 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from paceline.errors import ModelError
 from paceline.parallel.region import Region
 from paceline.parallel.shards import TensorShard
 from paceline.parallel.whole.scope import is_using_shards
 from paceline.parallel.whole.values import WHOLE_BLOCK, SplitValues, copy_from_rank, shares_tensors
+from paceline.torch_private import (
+    aten_foreach_norm,
+    disabled_torch_function,
+    make_wrapper_subclass,
+    schema_of,
+    tree_leaves,
+    tree_map,
+    tree_map_only,
+)
 
 aten = torch.ops.aten
 
@@ -36,14 +44,14 @@ class WholeTensor(Tensor):
     geometry: Tensor
     """A meta tensor with this view's place in the contiguous whole."""
 
-    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    __torch_function__ = disabled_torch_function
 
     @staticmethod
     def __new__(cls, source: SplitValues, geometry: Tensor | None = None) -> WholeTensor:
         layout = source.layout
         with torch.inference_mode(False):  # A view of a normal tensor must not be an inference tensor.
             at = torch.empty(layout.shape, dtype=layout.dtype, device="meta") if geometry is None else geometry
-            self = Tensor._make_wrapper_subclass(
+            self = make_wrapper_subclass(
                 cls, at.shape, at.stride(), at.storage_offset(), dtype=at.dtype, device=layout.mesh.device
             )
         self.source, self.geometry = source, at
@@ -144,7 +152,7 @@ def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if name.startswith("_foreach_") and len(first) > 1:  # One tensor at a time bounds the memory.
         results = [_dispatch(func, _items_at(args, index), kwargs) for index in range(len(first))]
         return None if results[0] is None else [each[0] for each in results]
-    if func is aten._foreach_norm.Scalar and len(args) < 3 and not kwargs:
+    if func is aten_foreach_norm and len(args) < 3 and not kwargs:
         return [torch.linalg.vector_norm(first[0], *args[1:])]
     if isinstance(first, WholeTensor):
         if func.is_view:
@@ -171,8 +179,8 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     is_reduction = isinstance(args[0], WholeTensor) and func in _REDUCTIONS
     if is_reduction and (result := _reduce_shards(func, args[0], args[1:], kwargs)) is not None:
         return result
-    given = dict(zip((each.name for each in func._schema.arguments), args, strict=False)) | kwargs
-    written = tree_leaves([given.get(each.name) for each in func._schema.arguments if each.is_write])
+    given = dict(zip((each.name for each in schema_of(func).arguments), args, strict=False)) | kwargs
+    written = tree_leaves([given.get(each.name) for each in schema_of(func).arguments if each.is_write])
     targets = [each for each in written if isinstance(each, WholeTensor)]
     for target in targets:
         target.source.layout.mesh.backlog.drain()
@@ -187,7 +195,7 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         and targets[0].is_aligned_with(targets[0].source.layout)
     ):
         _write_shards(func, targets[0].source, args, kwargs)
-        return targets[0] if func._schema.returns else None
+        return targets[0] if schema_of(func).returns else None
     return _run_gathered(func, targets, args, kwargs)
 
 

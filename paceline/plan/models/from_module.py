@@ -13,15 +13,22 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch._subclasses.fake_tensor import FakeTensorMode
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.flop_counter import FlopCounterMode, sdpa_flop_count
 
 from paceline.errors import JobError, PacelineError
 from paceline.nn import Embedding
 from paceline.plan.measure.model_step import Workload, build
 from paceline.plan.models.description import Description, Layer
+from paceline.torch_private import (
+    FakeTensorMode,
+    TorchDispatchMode,
+    address_of,
+    aten_cpu_flash_attention,
+    aten_trilinear,
+    own_parameters,
+    tree_leaves,
+    tree_map,
+)
 
 
 def _attention(query: Any, key: Any, value: Any, *_: Any, **__: Any) -> int:
@@ -38,9 +45,9 @@ def _bilinear(left: Any, weight: Any, *_: Any, **__: Any) -> int:
 
 
 UNCOUNTED = {
-    torch.ops.aten._scaled_dot_product_flash_attention_for_cpu: _attention,
+    aten_cpu_flash_attention: _attention,
     torch.ops.aten.mv: _vector,
-    torch.ops.aten._trilinear: _bilinear,
+    aten_trilinear: _bilinear,
 }
 """FLOP formulas for operators that torch's counter misses."""
 
@@ -172,7 +179,7 @@ def _memo(module: nn.Module) -> dict[int, Any]:
 
 
 def _storage_id(tensor: Tensor) -> int:
-    return tensor.untyped_storage()._cdata
+    return address_of(tensor.untyped_storage())
 
 
 def _lookup(table: Embedding) -> Callable[..., Tensor]:
@@ -197,7 +204,7 @@ def _layers(
     found = {}
     for path, part in module.named_modules():
         parameters = frozen = 0
-        for parameter in part._parameters.values():
+        for parameter in own_parameters(part).values():
             if parameter is not None and id(parameter) not in counted:
                 counted.add(id(parameter))
                 parameters += parameter.numel()

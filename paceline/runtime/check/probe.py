@@ -8,11 +8,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.dropout import _DropoutNd
 
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.sparse.embedding import find_embeddings
+from paceline.torch_private import BatchNormBase, DropoutBase, non_persistent_buffers
 
 
 class Probe:
@@ -25,12 +24,12 @@ class Probe:
         stepped = {id(p) for each in self.optimizers for group in each.param_groups for p in group["params"]}
         self.parameters = {name: p for name, p in self.model.named_parameters() if id(p) in stepped}
         self.tables = find_embeddings(self.model)
-        self.batch_norms = {name: each for name, each in self.model.named_modules() if isinstance(each, _BatchNorm)}
+        self.batch_norms = {name: each for name, each in self.model.named_modules() if isinstance(each, BatchNormBase)}
         self.dropouts = [
             (module, name)
             for module in self.model.modules()
             for name, value in vars(module).items()
-            if type(value) is float and 0 < value < 1 and ("drop" in name or isinstance(module, _DropoutNd))
+            if type(value) is float and 0 < value < 1 and ("drop" in name or isinstance(module, DropoutBase))
         ]
         self._nodes: list[Any] = []
 
@@ -39,7 +38,7 @@ class Probe:
         found: dict[str, Tensor] = {name: p for name, p in self.parameters.items() if p.requires_grad}
         for prefix, module in self.model.named_modules():
             for name, buffer in module.named_buffers(prefix, recurse=False):
-                if name.rpartition(".")[2] not in module._non_persistent_buffers_set:
+                if name.rpartition(".")[2] not in non_persistent_buffers(module):
                     found[name] = buffer
         return found
 

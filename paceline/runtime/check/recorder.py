@@ -16,6 +16,7 @@ from paceline.runtime.check.probe import Probe
 from paceline.runtime.check.report import NotComparable
 from paceline.runtime.check.trace import Call, Trace
 from paceline.runtime.script.loading import TrainFunction
+from paceline.torch_private import step_post_hooks
 from paceline.train import rng_state
 from paceline.train.data.batch_size import batch_size_of
 from paceline.train.sync_batch_norm import sync_layers
@@ -106,7 +107,7 @@ class Recorder:
         if self._with_gradients:
             self._gradients[-1]["rows"] = {name: to_plain(t._gradients) for name, t in self._probe.tables.items()}
         # The script's hooks may edit weights.
-        optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[optimizer_index].id)
+        step_post_hooks(optimizer).move_to_end(self._hooks[optimizer_index].id)
         self._version = self._worker.version
         if self._stepper.is_due and 0 < self._suspend_at <= self._version + 1:
             self._suspend_at = 0

@@ -15,6 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.distributed.gradient_hook import compress_gradients
 from paceline.log import notice
+from paceline.torch_private import communication_hook_name
 
 
 def compress_ddp_models(codec: str, is_quiet: bool) -> None:
@@ -35,7 +36,7 @@ def compress_ddp_models(codec: str, is_quiet: bool) -> None:
         if not torch.is_grad_enabled() or model not in waiting:
             return
         waiting.pop(model).remove()
-        if own := model._get_ddp_logging_data().get("comm_hook"):
+        if own := communication_hook_name(model):
             if not is_quiet:
                 notice(f"codec = {codec} has no effect on a model with its own communication hook, {own}")
         else:

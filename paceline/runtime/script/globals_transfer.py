@@ -105,8 +105,10 @@ def _state(value: Any) -> tuple[str, bytes]:
 
 def _signature(model: Any) -> list[Any]:
     """Return a fingerprint that changes when the model is modified."""
+    from paceline.torch_private import version_of  # Only a script that has a model has imported PyTorch.
+
     modes = [module.training for module in model.modules()]
-    return [modes, *((n, p._version, p.shape, str(p.dtype), p.requires_grad) for n, p in model.named_parameters())]
+    return [modes, *((n, version_of(p), p.shape, str(p.dtype), p.requires_grad) for n, p in model.named_parameters())]
 
 
 def _assign(owner: Any, name: str, current: Any, value: Any) -> None:

@@ -26,6 +26,7 @@ from paceline.parallel.shards import ParameterShard, gather_into, state_shard
 from paceline.parallel.sharing.memory import state_ratio
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.state_view import state_digest
+from paceline.torch_private import version_of
 
 
 class CustomOptimizer:
@@ -174,7 +175,7 @@ class CustomOptimizer:
             for shard, (values, gradient) in tensors.items():
                 if not bindings[shard].is_open:  # Inside `worker.whole_parameters()`, it is ordinary already.
                     bindings[shard].open_with(values, gradient)
-                    versions[shard] = shard.handle._version
+                    versions[shard] = version_of(shard.handle)
             yield replaced
         finally:
             for shard, version in versions.items():
@@ -183,7 +184,7 @@ class CustomOptimizer:
                     if handle.data_ptr() != values.data_ptr():
                         shard.parameter.data = PLAIN_DATA.__get__(handle)
                         replaced.append(shard)
-                    if handle._version != version:
+                    if version_of(handle) != version:
                         torch.autograd.graph.increment_version(shard.parameter)
                     if gradient is not None and handle.grad is not gradient:
                         shard.gradient = handle.grad

@@ -16,6 +16,7 @@ from paceline.model.tensor_hashes import digest_of
 from paceline.split_worker.exchange.commands import Commands
 from paceline.split_worker.exchange.rank_shards import copy_hyperparameters, copy_optimizer
 from paceline.split_worker.exchange.whole_model import WholeModel
+from paceline.torch_private import version_of
 
 
 class LeaderCopy:
@@ -91,7 +92,7 @@ class LeaderCopy:
         changed = {}
         for name, tensor in self._tensors.items():
             version, digest = self._synced[name]
-            if not (is_step and name in self._frozen and tensor._version == version):
+            if not (is_step and name in self._frozen and version_of(tensor) == version):
                 self._synced[name] = self._stamp(name)
                 if self._synced[name][1] != digest:
                     changed[name] = tensor
@@ -101,7 +102,7 @@ class LeaderCopy:
 
     def _stamp(self, name: str) -> tuple[int, str]:
         digest = digest_of(self._tensors[name])
-        return evict(self._tensors[name])._version, digest
+        return version_of(evict(self._tensors[name])), digest
 
     # Optimizer state --------------------------------------------------------------------------------------------------
 

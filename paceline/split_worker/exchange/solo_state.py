@@ -14,6 +14,7 @@ from paceline.model.serialization import state_dicts
 from paceline.model.serialization.optimizer_state import State
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.split_worker.exchange.rank_shards import RankShards
+from paceline.torch_private import version_of
 
 READ = "read optimizer state"
 
@@ -65,7 +66,7 @@ class SoloState:
     def _mark(self, optimizer_index: int) -> list[object]:
         states = self._shards.split.optimizers[optimizer_index].state.values()
         values = [value for state in states if isinstance(state, dict) for value in state.values()]
-        return [(id(each), each._version) if isinstance(each, Tensor) else id(each) for each in values]
+        return [(id(each), version_of(each)) if isinstance(each, Tensor) else id(each) for each in values]
 
     def _on_read(self, index: int) -> Iterator[bytes]:
         yield state_dicts.EncodedState(dict(self._shards.state(index)), "optimizer.state").to_bytes()

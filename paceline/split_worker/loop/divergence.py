@@ -8,6 +8,7 @@ branches. That holds for counts taken at any two moments, so a slow rank is neve
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -18,6 +19,7 @@ from paceline.errors import ScriptError
 from paceline.parallel.mesh import SAME_CALLS
 from paceline.parallel.program_line import at_line, program_line
 from paceline.parallel.torch_mesh import TorchMesh
+from paceline.torch_private import operation_count
 
 INTERVAL_S = 0.5
 CONTROL = "control"
@@ -43,7 +45,7 @@ class DivergenceWatchdog:
         self._counters: dict[str, Callable[[], int]] = {CONTROL: lambda: mesh.calls}
         for dim in ("fsdp", "tensor"):
             group: Any = mesh.group(dim)
-            self._counters[f"{dim} {mesh.ranks(dim)[0]}"] = group._get_sequence_number_for_group
+            self._counters[f"{dim} {mesh.ranks(dim)[0]}"] = functools.partial(operation_count, group)
         self._program_thread = threading.get_ident()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="paceline-divergence", daemon=True)

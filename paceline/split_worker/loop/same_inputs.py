@@ -23,6 +23,7 @@ from paceline.parallel.sharing import input_differences
 from paceline.parallel.sharing.common_draws import drawing_alike
 from paceline.parallel.sharing.input_differences import SEED_FIX, Inputs
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
+from paceline.torch_private import current_graph_task_id
 from paceline.train import rng_state
 
 FIRST_STEPS, EVERY_STEPS = 10, 100
@@ -182,7 +183,7 @@ class ModelCalls:
         self.inputs, self._copies, self.passes = inputs, copies, passes | {object()}
 
     def _on_gradient(self, _: Tensor) -> None:
-        self.passes.add(torch._C._current_graph_task_id())
+        self.passes.add(current_graph_task_id())
 
     def on_step(self, inputs: Sequence[int]) -> None:
         """Compare all ranks' hashes. Raises DataError if ranks that share a batch computed on different data."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor
+
+from paceline.torch_private import next_sequence_number, sequence_number_of
 
 CHECKED_STEPS = 10
 
@@ -22,7 +23,7 @@ LATE_FETCH = (
 
 def _next_node_number() -> int:
     """Return the number that autograd will give to the next operation of this thread."""
-    return int(torch.autograd._get_sequence_nr())
+    return int(next_sequence_number())
 
 
 def _has_node_in(loss: Tensor, numbers: range) -> bool:
@@ -30,7 +31,7 @@ def _has_node_in(loss: Tensor, numbers: range) -> bool:
     seen = {None}
     while stack:
         if (node := stack.pop()) not in seen:
-            if node._sequence_nr() in numbers:
+            if sequence_number_of(node) in numbers:
                 return True
             seen.add(node)
             stack += [following for following, _ in node.next_functions]

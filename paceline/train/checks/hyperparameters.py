@@ -14,6 +14,7 @@ from paceline.model.tensor_hashes import digest_of
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.schedule import check_number
 from paceline.protocol.agreement.settings import EDIT, MODE, STEP_COUNT
+from paceline.torch_private import BatchNormBase, DropoutBase
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
 from paceline.train.resume import object_registry
@@ -22,7 +23,7 @@ from paceline.train.scheduler_pace import pace
 COMMON_KEYS = ("lr", "weight_decay", "momentum", "betas", "eps")
 """A custom optimizer may keep its statistics under the other keys of a param group."""
 UNCOMPARED_KEYS = ("params", "param_names", "foreach", "fused", "capturable")
-MODE_LAYERS = (nn.modules.dropout._DropoutNd, nn.modules.batchnorm._BatchNorm)
+MODE_LAYERS = (DropoutBase, BatchNormBase)
 
 MAX_ENDED = 8
 """A report holds at most this many spans that have ended since the previous one."""

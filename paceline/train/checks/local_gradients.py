@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.replica.device_transfer import read_all
+from paceline.torch_private import backward_hooks, version_of
 from paceline.train.optim.loss_scaling import local
 from paceline.train.resume import object_registry
 
@@ -185,7 +186,7 @@ class LocalGradientCheck:
 
     def _snapshot(self, index: int) -> Snapshot:
         gradients = _gradients(self._parameters[index])
-        stamps = {name: (id(each), each._version) for name, each in gradients.items()}
+        stamps = {name: (id(each), version_of(each)) for name, each in gradients.items()}
         norms = _norms(gradients) if self._compares_values else {}
         return Snapshot(stamps, norms, {name: _sample(gradients[name]) for name in norms})
 
@@ -284,7 +285,7 @@ def watch_hooks(model: nn.Module, report: Report) -> None:
         return result
 
     for name, parameter in model.named_parameters():
-        hooks = parameter._backward_hooks or {}
+        hooks = backward_hooks(parameter) or {}
         for key, hook in hooks.items():
             if not (isinstance(hook, _WatchedHook) or str(getattr(hook, "__module__", "")).startswith("paceline.")):
                 hooks[key] = _WatchedHook(run, hook, name)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, optim
 
+from paceline.torch_private import saved_argument, saves_argument
 from paceline.train.checks.local_gradients import Report
 
 ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
@@ -56,12 +57,12 @@ def _terms(loss: Tensor, reads_factors: bool) -> Iterator[Term]:
 def _scaled(factor: float, node: Any, parents: list[Any]) -> float | None:
     if len(parents) > 1 and all(parents):
         return None
-    constant = float(node._saved_other if parents[0] else node._saved_self)
+    constant = float(saved_argument(node, "other") if parents[0] else saved_argument(node, "self"))
     return factor * constant if node.name().startswith("Mul") or constant == 1 else None
 
 
 def _is_mean_cross_entropy(node: Any) -> bool:
-    return hasattr(type(node), "_saved_total_weight") and node._saved_reduction == MEAN
+    return saves_argument(node, "total_weight") and saved_argument(node, "reduction") == MEAN
 
 
 def count_targets(loss: Tensor) -> float | None:
@@ -76,7 +77,9 @@ def count_targets(loss: Tensor) -> float | None:
     2.0
     >>> count_targets(torch.nn.functional.cross_entropy(logits, labels, reduction="sum"))
     """
-    divisors = {float(node._saved_total_weight) for node, _ in _terms(loss, False) if _is_mean_cross_entropy(node)}
+    divisors = {
+        float(saved_argument(node, "total_weight")) for node, _ in _terms(loss, False) if _is_mean_cross_entropy(node)
+    }
     return divisors.pop() if len(divisors) == 1 else None
 
 
@@ -115,13 +118,13 @@ class ReductionCheck:
         self._is_active = self._passes < (CHECKED_ON_CPU if loss.is_cpu else CHECKED_ON_DEVICE)
         for index, (node, factor) in enumerate(_terms(loss, True)):
             if _is_mean_cross_entropy(node):
-                share = float(node._saved_total_weight) / max(1, node._saved_target.numel())
+                share = float(saved_argument(node, "total_weight")) / max(1, saved_argument(node, "target").numel())
                 self._is_weighted |= not math.isclose(share, self._first_shares.setdefault(index, share), rel_tol=1e-3)
-            if factor and hasattr(type(node), "_saved_reduction") and node._saved_reduction == SUM:
+            if factor and saves_argument(node, "reduction") and saved_argument(node, "reduction") == SUM:
                 self._summed.add(abs(factor))
             else:
-                is_sum = factor and node.name() == "SumBackward0" and node._saved_self_sym_sizes
-                self._other_rows.add(node._saved_self_sym_sizes[0] if is_sum else 0)
+                is_sum = factor and node.name() == "SumBackward0" and saved_argument(node, "self_sym_sizes")
+                self._other_rows.add(saved_argument(node, "self_sym_sizes")[0] if is_sum else 0)
 
     @property
     def has_sums(self) -> bool:

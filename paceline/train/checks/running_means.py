@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.model import trees
+from paceline.torch_private import is_compiled_in_place
 from paceline.train.patches import forward_hooks
 
 ADDITIONS = {"add", "sub", "radd", "rsub", "iadd", "isub", "copy", "neg", "mean"}
@@ -38,7 +39,7 @@ class Kind(enum.Enum):
 def can_trace(model: nn.Module, owner: nn.Module) -> bool:
     """Return whether hooks can follow the forward pass of a module of the model without disturbing it."""
     is_compiled = any(
-        type(each).__name__ == "OptimizedModule" or each._compiled_call_impl is not None for each in model.modules()
+        type(each).__name__ == "OptimizedModule" or is_compiled_in_place(each) for each in model.modules()
     )
     return not is_compiled and type(owner).forward is not nn.Module.forward
 

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from paceline.log import notice
 from paceline.model.optimizers.introspection import parameters_of
 from paceline.model.tensor_bytes import on_gradient
+from paceline.torch_private import version_of
 from paceline.train.context import WorkerContext
 from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.resume import object_registry
@@ -69,4 +70,4 @@ class UnpatchedChecks:
 
 
 def _gradient_version(parameter: Tensor) -> int:
-    return -1 if parameter.grad is None else parameter.grad._version
+    return -1 if parameter.grad is None else version_of(parameter.grad)

@@ -16,6 +16,7 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.job import Job, label
 from paceline.log import notice
+from paceline.torch_private import operation_count, process_groups
 from paceline.train.data.batch_sources import BatchSource
 
 FILLED = (
@@ -112,7 +113,7 @@ def _zeros(gradient: Tensor) -> Tensor:
 def _count_collectives() -> int | None:
     """Return how many collectives this process has begun in all groups, or None if a backend does not count them."""
     try:
-        groups: list[Any] = list(dist.distributed_c10d._world.pg_map)
-        return sum(group._get_sequence_number_for_group() for group in groups)
+        groups: list[Any] = list(process_groups())
+        return sum(operation_count(group) for group in groups)
     except (AttributeError, RuntimeError):
         return None

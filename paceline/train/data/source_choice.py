@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sized
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, Sampler
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from paceline.errors import DataError
 from paceline.exchange.client.connection import Client
 from paceline.log import notice
 from paceline.protocol import messages as m
+from paceline.torch_private import DataLoaderIterator
 from paceline.train import generators
 from paceline.train.data.batch_sources import (
     WHOLE,
@@ -80,7 +80,7 @@ def reject_undivided(loader: Any, readers: int) -> None:
 
 def _holds_iterator(loader: DataLoader[Any]) -> bool:
     """Return whether a subclass has opened an iterator already, which another sampler would not reach."""
-    return any(isinstance(each, _BaseDataLoaderIter) for name, each in vars(loader).items() if name != "_iterator")
+    return any(isinstance(each, DataLoaderIterator) for name, each in vars(loader).items() if name != "_iterator")
 
 
 def _samples_a_share(loader: DataLoader[Any], readers: int) -> bool:

@@ -23,6 +23,7 @@ from paceline.distributed.process_group import BACKEND, CollectiveGroup
 from paceline.errors import JobError, ScriptError
 from paceline.log import notice
 from paceline.model.tensor_bytes import as_bytes, from_bytes
+from paceline.torch_private import PICKLE_FUNCTION, UNPICKLE_FUNCTION, work_from_future
 from paceline.train.lockstep.objects import decode, encode
 from paceline.train.lockstep.peers import Peers, of_source
 
@@ -92,7 +93,7 @@ class PeerGroup(CollectiveGroup):
 def _done(result: Any) -> Any:
     future: Any = torch.futures.Future()
     future.set_result(result)
-    return torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
+    return work_from_future(future)
 
 
 def provide_process_group(peers: Peers) -> None:
@@ -169,7 +170,8 @@ def _roots(signature: inspect.Signature) -> set[str]:
 
 def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]:
     """Let the group's object collectives use `objects.py`."""
-    pickle, unpickle = distributed_c10d._object_to_tensor, distributed_c10d._tensor_to_object
+    pickle = getattr(distributed_c10d, PICKLE_FUNCTION)
+    unpickle = getattr(distributed_c10d, UNPICKLE_FUNCTION)
 
     def to_tensor(value: Any, device: Any, used: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
@@ -184,7 +186,7 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
             return unpickle(tensor, size, used)
         return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), lambda: group._peers.worker.device)
 
-    return _replaced(distributed_c10d, {"_object_to_tensor": to_tensor, "_tensor_to_object": to_object})
+    return _replaced(distributed_c10d, {PICKLE_FUNCTION: to_tensor, UNPICKLE_FUNCTION: to_object})
 
 
 @contextlib.contextmanager

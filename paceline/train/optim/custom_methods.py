@@ -18,6 +18,7 @@ from paceline.exchange.interfaces import OptimizerHome
 from paceline.model.describe import is_standard
 from paceline.model.optimizers import introspection as custom
 from paceline.parallel.whole.parameter import WholeParameter
+from paceline.torch_private import version_of
 
 SYNCHRONOUS = 'use when = "bsp" and every = 1 with via = "servers" or "allreduce", without codec or rebuild_on_servers'
 
@@ -32,7 +33,7 @@ class OptimizerMethods:
 
     def mark_used(self) -> None:
         """Record that no step waits for the present gradients."""
-        self._used = [(weakref.ref(gradient), gradient._version) for gradient in self._gradients()]
+        self._used = [(weakref.ref(gradient), version_of(gradient)) for gradient in self._gradients()]
 
     def _gradients(self) -> list[Tensor]:
         """Leave out a split model's. They are the whole worker's, and reading them may wait for other ranks."""
@@ -41,7 +42,7 @@ class OptimizerMethods:
 
     def _has_new_gradients(self) -> bool:
         used = {(id(gradient()), version) for gradient, version in self._used}
-        return any((id(gradient), gradient._version) not in used for gradient in self._gradients())
+        return any((id(gradient), version_of(gradient)) not in used for gradient in self._gradients())
 
     def assign(self, name: str, value: Any) -> None:
         """Set an attribute. Raises OptimizerError if the servers run a copy."""

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.torch_private import post_accumulate_grad_hooks, sparse_values
 from paceline.train.optim.accumulation import Window
 from paceline.train.resume import object_registry
 
@@ -107,7 +108,7 @@ class LossScaler:
             return None
         gradient = gradient / self.scale
         with torch.no_grad():
-            values = gradient._values() if gradient.is_sparse else local(gradient)
+            values = sparse_values(gradient) if gradient.is_sparse else local(gradient)
             values.nan_to_num_(math.nan, math.nan, math.nan)  # clipping by value would hide an infinity
             self._sums.append(values.sum())
         return gradient
@@ -137,7 +138,7 @@ def _scaled(root: Any, gradient: Tensor | None, scale: float) -> Tensor | None:
 
 def _is_trained(leaf: Tensor) -> bool:
     """The rows of a sparse table are not parameters. A hook collects their gradient."""
-    return isinstance(leaf, nn.Parameter) or bool(leaf._post_accumulate_grad_hooks)
+    return isinstance(leaf, nn.Parameter) or bool(post_accumulate_grad_hooks(leaf))
 
 
 def _leaves(roots: Sequence[Any]) -> Iterator[Tensor]:

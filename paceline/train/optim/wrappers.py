@@ -17,6 +17,7 @@ from paceline.exchange.common.optimizer_control import STEP_HOOKS
 from paceline.exchange.interfaces import OptimizerHome
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.introspection import entries, usage
+from paceline.torch_private import mark_stepped
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.custom_methods import OptimizerMethods
 from paceline.train.optim.sparse_gradients import SparseGradients
@@ -163,7 +164,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
         if self._is_custom:
             usage(self._inner).takes_closure = closure is not None
         self._exchange(hasattr(self, "found_inf") and not self._unscale())
-        self._inner._opt_called = True  # type: ignore[attr-defined]  # schedulers warn without it
+        mark_stepped(self._inner)  # schedulers warn without it
         if self._is_custom:
             self._methods.mark_used()
         return loss

@@ -22,6 +22,7 @@ from paceline.parallel.sharing.known_code import is_known_function
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape
 from paceline.parallel.whole.parameter import WholeParameter
 from paceline.parallel.whole.tensor import WholeTensor
+from paceline.torch_private import compiler_error, skip_compiling_frame
 
 logger = logging.getLogger(__name__)
 
@@ -97,12 +98,12 @@ def skipping_untraceable(compile_frame: Callable[..., Any]) -> Callable[..., Any
     def wrapper(self: Any, frame: Any, *args: Any, **kwargs: Any) -> Any:
         code = frame.f_code
         if code in failed_on_stand_ins and _has_stand_in(frame):
-            return _skip_frame(skips_callees=True)
+            return skip_compiling_frame(skips_callees=True)
         if code in failed_in_own_code:  # The model's own forward pass is among the callees.
-            return _skip_frame(skips_callees=False)
+            return skip_compiling_frame(skips_callees=False)
         try:
             return compile_frame(self, frame, *args, **kwargs)
-        except torch._dynamo.exc.TorchDynamoException as error:
+        except compiler_error() as error:
             if _has_stand_in(frame):
                 failed_on_stand_ins.add(code)
             elif any(each.filename.startswith(_OWN_CODE) for each in getattr(error, "real_stack", None) or ()):
@@ -117,15 +118,3 @@ def skipping_untraceable(compile_frame: Callable[..., Any]) -> Callable[..., Any
 
 def _has_stand_in(frame: Any) -> bool:
     return any(isinstance(each, _STAND_INS) for each in trees.leaves(list(frame.f_locals.values())))
-
-
-def _skip_frame(skips_callees: bool) -> Any:
-    """Return the compiler's answer that runs this one call eagerly."""
-    dynamo: Any = torch._dynamo.types
-    # Newer versions of PyTorch raise if a call with `fullgraph=True` has counted no frame. Otherwise the count is -1.
-    set_count = getattr(torch._C._dynamo.eval_frame, "set_fullgraph_compiled_frame_count", None)
-    if set_count is not None and set_count(-1) >= 0:
-        set_count(1)
-    actions = dynamo.FrameAction
-    strategy = dynamo.FrameExecStrategy(actions.SKIP, actions.SKIP if skips_callees else actions.DEFAULT)
-    return dynamo.ConvertFrameReturn(frame_exec_strategy=strategy, apply_to_code=False)

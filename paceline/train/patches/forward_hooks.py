@@ -8,6 +8,8 @@ from contextlib import ExitStack
 import torch
 from torch.nn.modules import module
 
+from paceline.torch_private import global_forward_hooks_with_kwargs
+
 Hook = Callable[..., None]
 
 
@@ -18,7 +20,7 @@ def observe(models: Sequence[module.Module], before: Hook, after: Hook, is_globa
         hooks.enter_context(module.register_module_forward_pre_hook(before))
         handle = module.register_module_forward_hook(after, with_kwargs=True)
         # PyTorch leaves this entry behind, and torch.compile would warn about global hooks from then on.
-        hooks.callback(module._global_forward_hooks_with_kwargs.pop, handle.id, None)
+        hooks.callback(global_forward_hooks_with_kwargs.pop, handle.id, None)
         hooks.enter_context(handle)
         return hooks
     for model in models:

@@ -16,6 +16,7 @@ from paceline.exchange.common.gradient_changes import forget_watched
 from paceline.libraries import TORCH
 from paceline.model import dirty_tracking
 from paceline.parallel.trials import is_auditing
+from paceline.torch_private import check_torch
 from paceline.train.patches import (
     backward_passes,
     clipping,
@@ -115,7 +116,7 @@ _workers: Counter[bool] = Counter()
 @contextmanager
 def applied(enabled: bool = True) -> Iterator[None]:
     """Keep PyTorch patched, if `enabled`, during one worker's life. Raises VersionError if a target is missing."""
-    TORCH.check()
+    check_torch()
     for path in PATCHES if enabled else ():
         owner, _, name = path.rpartition(".")
         TORCH.require({owner: name})

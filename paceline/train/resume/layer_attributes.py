@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from paceline.torch_private import non_persistent_buffers, own_buffers
+
 SCALARS = {NoneType, bool, int, float, str}
 MAX_ITEMS = 16
 """A longer tuple or list is considered data."""
@@ -93,7 +95,7 @@ def _is_plain(value: Any) -> bool:
 def _objects(module: nn.Module) -> dict[str, tuple[int, Any]]:
     """Return the identity and shape of each other attribute that a checkpoint lacks."""
     held = {name: value for name, value in vars(module).items() if name not in OF_EVERY_MODULE}
-    held |= {name: module._buffers.get(name) for name in module._non_persistent_buffers_set}
+    held |= {name: own_buffers(module).get(name) for name in non_persistent_buffers(module)}
     return {
         name: (id(value), value.shape if isinstance(value, Tensor) else None)
         for name, value in held.items()

@@ -7,6 +7,7 @@ from torch.nn.utils.prune import BasePruningMethod
 
 from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
+from paceline.torch_private import forward_pre_hooks, pruned_name
 
 PRUNED_ON_ENTRY = (
     "{} changed in the first step after resuming, and may differ from an uninterrupted run's, because prune ranks "
@@ -24,9 +25,9 @@ class PrunedWeights:
     def __init__(self, model: nn.Module, refresh: bool) -> None:
         masks = []
         for path, module in model.named_modules():
-            for hook in module._forward_pre_hooks.values():
+            for hook in forward_pre_hooks(module).values():
                 if isinstance(hook, BasePruningMethod):
-                    masks.append(f"{path}.{hook._tensor_name}_mask".removeprefix("."))
+                    masks.append(f"{path}.{pruned_name(hook)}_mask".removeprefix("."))
                     if refresh:
                         hook(module, ())
         self._writes = BufferWrites(model, masks)

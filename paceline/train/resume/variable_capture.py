@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, Sampler
 from paceline.log import ignoring_errors, notice
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
+from paceline.torch_private import version_of, version_or_zero
 from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry, sampler_state, script_loops
 from paceline.train.resume.epoch_history import Record, copy_score, is_score
@@ -315,9 +316,9 @@ def _summary(thing: Any) -> Any:
     """Return plain data that usually changes with a value that cannot be saved, or None if it needs no warning."""
     kind = type(thing)
     if kind in LISTS | DICTS:
-        return len(thing), [item._version for item in itertools.islice(_items(thing), 100) if _is_buffer(item)]
+        return len(thing), [version_of(item) for item in itertools.islice(_items(thing), 100) if _is_buffer(item)]
     if issubclass(kind, Tensor):
-        return thing._version if _is_buffer(thing) else None
+        return version_of(thing) if _is_buffer(thing) else None
     if kind is np.ndarray:
         return zlib.crc32(thing.flat[:: thing.size // HASHED_ELEMENTS + 1].tobytes())
     if kind is itertools.count:
@@ -369,7 +370,7 @@ def _fingerprint(thing: Any) -> tuple[Any, ...]:
     if kind in LISTS | DICTS:
         return kind, tuple(part if type(part) in SIMPLE else _fingerprint(part) for part in _elements(thing))
     if isinstance(thing, Tensor):  # the checksum catches writes through `.data`
-        version = 0 if thing.is_inference() else thing._version
+        version = version_or_zero(thing)
         return kind, version, zlib.crc32(as_bytes(flat(thing)[:HASHED_ELEMENTS])), thing.shape, thing.dtype
     if isinstance(thing, np.ndarray):
         return kind, zlib.crc32(np.ascontiguousarray(thing).data), thing.shape

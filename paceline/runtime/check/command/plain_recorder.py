@@ -19,6 +19,7 @@ from paceline.runtime.check.command.recorder import Recorder, layer_buffers, rec
 from paceline.runtime.check.command.records import CUT_SHORT, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import CheckPlan
+from paceline.torch_private import ConvolutionBase, own_parameters
 
 TF32_ROUNDING = 2.0**-10
 
@@ -84,8 +85,8 @@ class PlainRecorder(Recorder):
         self._channel.claim()
         self._modules = dropout.all_modules()
         for module in self._modules:
-            for parameter in filter(lambda each: each is not None, module._parameters.values()):
-                self._note_precision(module, parameter)  # type: ignore[arg-type]
+            for parameter in filter(lambda each: each is not None, own_parameters(module).values()):
+                self._note_precision(module, parameter)
         if self._plan.role == "first" and not self.is_end_announced:
             before_outside_effect(self._end_before_publishing)
 
@@ -151,7 +152,7 @@ class PlainRecorder(Recorder):
 
 def _may_use_tf32(module: nn.Module) -> bool:
     """cuDNN uses it by default. Asking `allow_tf32` raises an error if the program has used the newer setting."""
-    if isinstance(module, nn.modules.conv._ConvNd | nn.RNNBase):
+    if isinstance(module, ConvolutionBase | nn.RNNBase):
         return True
     matmul = torch.backends.cuda.matmul
     return bool(matmul.fp32_precision == "tf32" if hasattr(torch.backends, "fp32_precision") else matmul.allow_tf32)

@@ -20,13 +20,14 @@ import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader, RandomSampler, dataloader
+from torch.utils.data import DataLoader, RandomSampler
 
 from paceline.model import trees
 from paceline.runtime.check.command.dropout import DropoutSwitch, make_noise_constant
 from paceline.runtime.check.command.records import SAMPLE_SIZE, MachineRecord, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import ENDED, CheckPlan
+from paceline.torch_private import DataLoaderIterator, non_persistent_buffers, own_buffers, own_parameters
 
 KILLED_WITHIN_S = 30.0
 SKETCH_ROWS = 2048
@@ -58,7 +59,7 @@ class Recorder(ABC):
         register_optimizer_step_post_hook(self._on_step_end)
         surround(Optimizer, "__init__", self._build_optimizer)
         surround(Tensor, "backward", self._run_backward)
-        surround(dataloader._BaseDataLoaderIter, "__next__", self._read_batch)
+        surround(DataLoaderIterator, "__next__", self._read_batch)
 
     @abstractmethod
     def worker(self) -> Any:
@@ -194,9 +195,9 @@ def seed_loaders(things: Sequence[Any], seed: int) -> None:
 
 def layer_buffers(module: nn.Module, keys: dict[int, str]) -> Iterator[tuple[str, str, Tensor]]:
     """Yield the key, attribute and value of a trained layer's persistent buffers. `keys` is by a parameter's id."""
-    if key := next((keys[id(each)] for each in module._parameters.values() if id(each) in keys), None):
-        for name, buffer in module._buffers.items():
-            if buffer is not None and buffer.is_floating_point() and name not in module._non_persistent_buffers_set:
+    if key := next((keys[id(each)] for each in own_parameters(module).values() if id(each) in keys), None):
+        for name, buffer in own_buffers(module).items():
+            if buffer is not None and buffer.is_floating_point() and name not in non_persistent_buffers(module):
                 yield f"{key}.{name}", name, buffer
 
 

@@ -1,0 +1,58 @@
+"""PyTorch's private names have one home, which knows of each one whether it exists."""
+
+from __future__ import annotations
+
+import ast
+import runpy
+from pathlib import Path
+
+import pytest
+import torch
+
+from paceline import torch_private
+from paceline.errors import VersionError
+from paceline.train.patches import table
+
+UNCHECKED = {
+    *("_C", "_dynamo"),  # Importing the compiler takes a second. `table.py` requires its patch's target.
+    *("_mkl_linear", "_mkl_reorder_linear_weight", "_lazy_call"),  # Only some builds have them.
+    *("_local_tensor", "_opt_called", "_optimizer_step_post_hooks", "_tensor_name"),  # Only instances have them.
+}
+
+
+def test_the_pinned_torch_has_all_names() -> None:
+    assert torch_private.missing_names() == []
+
+
+def test_every_attribute_is_checked() -> None:
+    nodes = ast.walk(ast.parse(Path(torch_private.__file__).read_text()))
+    used = {node.attr for node in nodes if isinstance(node, ast.Attribute) and node.attr.startswith("_")}
+    checked = " ".join([*torch_private.ATTRIBUTES.values(), torch_private.MODULE_ATTRIBUTES]).split()
+    assert used - set(checked) == UNCHECKED
+
+
+def test_a_missing_attribute_gets_a_notice_when_a_worker_starts(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delattr(torch.nn.Module, "_named_members")
+    monkeypatch.delattr(torch.distributed.distributed_c10d, "_object_to_tensor")
+    with table.applied():
+        pass
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "lacks torch.distributed.distributed_c10d._object_to_tensor, Module._named_members" in line
+    assert "pip install 'torch>=" in line
+
+
+def test_a_missing_function_or_class_warns_at_first_and_raises_at_its_use(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.delattr(torch.autograd, "_is_checkpoint_valid")
+    monkeypatch.delattr(torch.nn.modules.dropout, "_DropoutNd")
+    home = runpy.run_path(torch_private.__file__)
+    home["check_torch"]()
+    assert "lacks torch.nn.modules.dropout._DropoutNd, torch.autograd._is_checkpoint_valid" in capfd.readouterr().err
+    with pytest.raises(VersionError, match=r"lacks torch\.autograd\._is_checkpoint_valid.*tested with torch"):
+        home["is_checkpoint_valid"]()
+    with pytest.raises(VersionError, match="_DropoutNd"):
+        isinstance(torch.nn.Dropout(), home["DropoutBase"])
+    assert home["version_of"](torch.zeros(1).add_(1)) == 1
