@@ -6,12 +6,17 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks import report
+from benchmarks.paced.jobs import INTERNET, LAN, SCENARIOS, Link
 
 Lines = Iterator[Sequence[str]]
 
 PLAIN = "one process"
 SIDES = ("paceline", "DDP", "the host's limit")
 HOOK_SIDES = ("DDP with the bf16 hook", "DDP with PowerSGD")
+DTYPE_BITS = {"float32": 32, "bfloat16": 16}
+FEWEST_BITS = 2
+"""The smallest values that `--codec auto` sends."""
+LATENCIES_PER_STEP = 3
 WHOLE_JOBS = {
     "whole_lora": "LoRA on SmolLM2-135M",
     "whole_full": "Full fine-tuning of SmolLM2-135M",
@@ -47,7 +52,9 @@ def table(name: str, folder: Path) -> str:
     if not rows:
         return "This benchmark has not been run."
     lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows)]
-    return "\n".join([*lines, "", f"Measured on {' and '.join(sorted(results.dates))}."])
+    if results.dates:
+        lines += ["", f"Measured on {' and '.join(sorted(results.dates))}."]
+    return "\n".join(lines)
 
 
 def duration(seconds: float) -> str:
@@ -63,19 +70,49 @@ def _ratio(row: report.Row, digits: int = 1) -> str:
     return f"**{row['ratio']:.{digits}f}×**{spread}"
 
 
+def estimated_gain(step_s: float, parameters: float, bits: int, link: Link) -> float:
+    """Return the speed of two equal machines against one: each does half of the work, and then sends its gradients."""
+    shared_s = step_s / 2 + parameters * bits / link.bits_per_s + LATENCIES_PER_STEP * link.latency_s
+    return max(1.0, step_s / shared_s)
+
+
+def _estimate(scenario_name: str, step_s: float) -> str:
+    """Return the estimate for a replayed job, or a dash if the job is not one of two equal machines that sleep."""
+    scenario = SCENARIOS[scenario_name.strip("`")]
+    if scenario.second_speed != 1 or not scenario.job.step_s:
+        return "–"
+    bits = FEWEST_BITS if scenario.compressed else DTYPE_BITS[scenario.job.dtype]
+    return f"{estimated_gain(step_s, scenario.job.parameters, bits, scenario.link):.2f}×"
+
+
+def your_gain(_results: Results) -> Lines:
+    steps_s = (0.5, 2, 8)
+    yield "Link", "Trained parameters", *(f"A step of {step_s:g} s" for step_s in steps_s)
+    for label, link, bits in (
+        ("1 Gbit/s", LAN, 32),
+        ("100 Mbit/s", INTERNET, 32),
+        ("100 Mbit/s, `--codec auto` (inexact)", INTERNET, FEWEST_BITS),
+    ):
+        for millions in (5, 20, 100):
+            gains = [estimated_gain(step_s, millions * 1e6, bits, link) for step_s in steps_s]
+            yield label, f"{millions} M", *(f"{gain:.1f}×" if gain >= 1.05 else "none" for gain in gains)
+
+
 def gpu_pace(results: Results) -> Lines:
-    yield "One step of", "One process takes", "paceline against one process", "paceline against DDP"
+    yield "One step of", "One process takes", "Estimate", "paceline against one process", "paceline against DDP"
     for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced")):
         plain, ddp = (results.row("paced", f"{scenario}, a step: {side} / paceline") for side in (PLAIN, "DDP"))
-        yield scenario, duration(plain["medians"][PLAIN]), _ratio(plain, 2), _ratio(ddp, 2)
+        step_s = plain["medians"][PLAIN]
+        yield scenario, duration(step_s), _estimate(scenario, step_s), _ratio(plain, 2), _ratio(ddp, 2)
 
 
 def compressed_speed(results: Results) -> Lines:
     sides = PLAIN, *HOOK_SIDES
-    yield "One step of", "One process takes", *(f"paceline against {side}" for side in sides)
+    yield "One step of", "One process takes", "Estimate", *(f"paceline against {side}" for side in sides)
     for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced_compressed")):
         rows = [results.row("paced_compressed", f"{scenario}, a step: {side} / paceline") for side in sides]
-        yield scenario, duration(rows[0]["medians"][PLAIN]), *(_ratio(row, 2) for row in rows)
+        step_s = rows[0]["medians"][PLAIN]
+        yield scenario, duration(step_s), _estimate(scenario, step_s), *(_ratio(row, 2) for row in rows)
 
 
 def torchrun_programs(results: Results) -> Lines:
@@ -190,6 +227,7 @@ def simulation(results: Results) -> Lines:
 TABLES = {
     lines.__name__: lines
     for lines in (
+        your_gain,
         gpu_pace,
         compressed_speed,
         compressed_quality,

@@ -15,6 +15,7 @@ import torch
 from benchmarks import default_saving, gpu_report, pages, report, scaling, summaries
 from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
+from benchmarks.paced.jobs import Link
 from benchmarks.peers import BareCopy, BareSocket, RayActors
 from benchmarks.pooled import recipes, try_recipe
 
@@ -128,13 +129,22 @@ def test_the_pages_and_the_chart_show_the_stored_results() -> None:
 
 def test_a_new_result_reaches_both_tables_and_the_chart(tmp_path: Path) -> None:
     results = Path(shutil.copytree(report.RESULTS, tmp_path / "results"))
-    old, *others = report.load("whole_lora")["rows"]
-    new = row(old["name"], ([777.0], [100.0]), 9.0, cases=("one process", "paceline"), how="", higher_is_better=True)
-    report.store("whole_lora", [new, *others], results=results)
+    rows = report.load("whole_lora")["rows"]
+    sides = "one process", "paceline"
+    for index, old in enumerate(rows):
+        if old["name"].endswith(" / ".join(sides)):
+            rows[index] = row(old["name"], ([777.0], [100.0]), 9.0, cases=sides, how="", higher_is_better=True)
+    report.store("whole_lora", rows, results=results)
     after = pages.rendered(results)
     assert "one process / paceline | 7.77 | ≥ 9, **missed** |" in after[pages.REFERENCE]
     assert "| 12.9 min | **7.8×** (one run) |" in after[pages.SPEED]
-    assert ">7.8×<" in after[pages.CHART]
+    assert ">7.77× paceline<" in after[pages.CHART]
+
+
+def test_the_estimate_of_a_gain_adds_the_transfer_to_half_of_the_step() -> None:
+    link = Link(bits_per_s=100e6, latency_s=0.0)
+    assert summaries.estimated_gain(4.0, parameters=1e6, bits=32, link=link) == pytest.approx(4.0 / 2.32)
+    assert summaries.estimated_gain(4.0, parameters=1e7, bits=32, link=link) == 1.0
 
 
 def test_a_benchmark_that_fails_stores_nothing_and_the_next_one_runs(

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from benchmarks.harness import interleave, row
+from benchmarks.paced.jobs import Link
 from benchmarks.pooled.runs import Run, slowed
 from benchmarks.pooled.tasks import MODELS, Recipe
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
@@ -34,7 +35,7 @@ class Job(NamedTuple):
         bits_per_s: The bandwidth of each machine's link.
         latency_s: The delay of that link in each direction.
         slowdown: How many times slower the second machine is.
-        flags: Further flags of `paceline serve`.
+        flags: Further flags of `paceline serve` or `paceline run`.
     """
 
     name: str
@@ -183,11 +184,11 @@ def _describe_training(recipe: Recipe) -> list[str]:
     ]
 
 
-def describe(recipe: Recipe, jobs: Sequence[Job]) -> str:
+def describe(recipe: Recipe, jobs: Sequence[Job], command: str = "serve") -> str:
     """Return the method of a benchmark's rows."""
     facts = [
         *_describe_training(recipe),
-        f"`serve` and `join` with TLS, {jobs[0].bits_per_s / 1e6:g} Mbit/s and {jobs[0].latency_s * 1e3:g} ms each way",
+        f"`{command}` and `join` with TLS, {Link(jobs[0].bits_per_s, jobs[0].latency_s)}",
         "one thread in each process, and the same allocator settings on all sides",
     ]
     for slowdown in sorted({job.slowdown for job in jobs} - {1.0}):

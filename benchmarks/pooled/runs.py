@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import Unavailable
 from benchmarks.pooled.tasks import BUILT_HERE, MODELS, Recipe
-from benchmarks.pooled.workload import POLL_S
+from benchmarks.pooled.workload import MACHINE_VARIABLE, POLL_S
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
 from paceline.comm.emulation import namespaces
 from paceline.model import allocator
@@ -119,6 +119,28 @@ class Run(contextlib.ExitStack):
         for index, host in enumerate(self._hosts):
             self._start(f"join-{index}", "paceline", "join", host=host, PACELINE_INVITATION=invitation)
 
+    def start_unmodified(self, *flags: str, machines: int, bits_per_s: float, latency_s: float) -> None:
+        """Start the plain command under `paceline run` on the first emulated host, and `paceline join` on the rest."""
+        if not self._recipe.trainer:
+            raise Unavailable("Only a recipe with a trainer runs unmodified.")
+        self._machines = machines
+        self._may_idle = True
+        self._connect(bits_per_s, latency_s)
+        settings = [f"--machines={machines}", "--threads=1", f"--runs={self.folder}", "--name=run", *flags]
+        program = [sys.executable, "-m", WORKLOAD, json.dumps(self._recipe._asdict())]
+        invitation = self.folder / "run" / "invitation"
+
+        def start(machine: int, *words: str) -> None:
+            project = self.folder / f"project-{machine}"
+            project.mkdir()
+            variables = {MACHINE_VARIABLE: str(machine), "PYTHONPATH": str(ROOT)}
+            self._start(f"machine-{machine}", "paceline", *words, host=self._hosts[machine], cwd=project, **variables)
+
+        start(0, "run", *settings, f"--listen={namespaces.address(0)}:7000", "--", *program)
+        self._wait(invitation.exists)
+        for machine in range(1, machines):
+            start(machine, "join", "--yes", str(invitation))
+
     def wait_until_ready(self) -> None:
         """Wait until every machine is about to take its first step."""
         self._wait(lambda: all(self.reports("ready", machine) for machine in range(self._machines)))
@@ -202,7 +224,7 @@ class Run(contextlib.ExitStack):
                 settings[f"args.{key}"] = json.dumps(value) if isinstance(value, bool) else value
         return [f"{WORKLOAD}:train", *(f"--{key}={value}" for key, value in settings.items())]
 
-    def _start(self, name: str, *words: str, host: str = "", **variables: str) -> None:
+    def _start(self, name: str, *words: str, host: str = "", cwd: Path = ROOT, **variables: str) -> None:
         self._began_s = min(self._began_s, time.monotonic())
         env = os.environ | ENVIRONMENT | KEEP_FREED_MEMORY | variables
         with (
@@ -210,7 +232,7 @@ class Run(contextlib.ExitStack):
             (self.folder / f"{name}.log").open("wb") as log,
         ):
             command = [sys.executable, "-m", *words]
-            process = subprocess.Popen(command, cwd=ROOT, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            process = subprocess.Popen(command, cwd=cwd, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._processes.append(process)
         self.callback(process.wait, 10)
         self.callback(process.kill)

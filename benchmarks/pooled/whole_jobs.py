@@ -1,4 +1,4 @@
-"""Whole jobs in one process, on two machines with paceline and with DDP, and at the host's limit."""
+"""Whole jobs in one process, on two machines with `paceline run` and with DDP, and at the host's limit."""
 
 from __future__ import annotations
 
@@ -34,10 +34,11 @@ def whole_tiny(long: bool = False) -> Rows:
 def compare_commands(job: Job, steps: int, rounds: int) -> Rows:
     """Run the job `rounds` times on each side. Yield the rows of the whole commands, and those of their steps."""
     recipe = job.recipe._replace(steps=steps)
+    link = {"bits_per_s": job.bits_per_s, "latency_s": job.latency_s}
     starts = {
-        POOLED: job.start,
+        POOLED: lambda run: run.start_unmodified(*job.flags, machines=job.machines, **link),
         PLAIN: Run.start_plain,
-        DDP: lambda run: run.start_ddp(job.machines, job.bits_per_s, job.latency_s),
+        DDP: lambda run: run.start_ddp(job.machines, **link),
         LIMIT: lambda run: run.start_plain(parts=job.machines),
     }
     step_s: dict[str, list[float]] = defaultdict(list)
@@ -56,9 +57,10 @@ def compare_commands(job: Job, steps: int, rounds: int) -> Rows:
         whole_s = interleave({side: functools.partial(seconds, side) for side in starts}, rounds)
         how = (
             f"{steps} steps, from the first command until the weights are saved and all commands have ended; "
-            f"{describe(recipe, [job])}; paceline chose {last[POOLED].choice()} in its last run; DDP runs the same "
-            "script under torchrun with Gloo on the same link, sums uncompressed gradients once in a step, and neither "
-            "sends the initial weights nor looks for unused ones; a step's time is the median of its run"
+            f"{describe(recipe, [job], command='run')}; paceline chose {last[POOLED].choice()} in its last run; "
+            "DDP runs the same script under torchrun with Gloo on the same link, sums uncompressed gradients once in a "
+            "step, and neither sends the initial weights nor looks for unused ones; a step's time is the median of "
+            "its run"
         )
         for part, seen, targets in (
             ("the whole job", whole_s, {(DDP, POOLED): 1.0}),

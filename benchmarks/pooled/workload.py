@@ -23,6 +23,8 @@ from benchmarks.pooled.tasks import Recipe, build, collate
 
 POLL_S = 0.1
 """Paused processes share the cores with the one that is timed, so they look for news only this often."""
+MACHINE_VARIABLE = "BENCHMARK_MACHINE"
+"""Under `paceline run`, all machines have the same command, so this variable gives each its own file of reports."""
 
 
 class Reporter:
@@ -101,7 +103,7 @@ def fit_with_loop(recipe: Recipe, model: nn.Module, examples: Any, worker: Any) 
 
 
 def fit_with_trainer(recipe: Recipe, model: nn.Module, examples: Any, tokenizer: Any, worker: Any) -> None:
-    """Train with Trainer or TRL's SFTTrainer, which log each step. An adapter is saved at the end."""
+    """Train with Trainer or TRL's SFTTrainer, which log each step. A worker's run folder gets the weights."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     class Reporting(TrainerCallback):
@@ -152,7 +154,7 @@ def fit_with_trainer(recipe: Recipe, model: nn.Module, examples: Any, tokenizer:
         kind = distributed(kind, worker)
     trainer = kind(model, args, callbacks=[Reporting()], **data)
     trainer.train()
-    if recipe.lora_targets:
+    if recipe.lora_targets or (worker is None and recipe.part == 0):
         trainer.save_model()
 
 
@@ -165,7 +167,8 @@ def _learning_rate(recipe: Recipe) -> float:
 
 
 def _reporter(recipe: Recipe, worker: Any) -> Reporter:
-    return Reporter(Path(recipe.folder), recipe.part if worker is None else worker.process_rank)
+    machine = int(os.environ.get(MACHINE_VARIABLE, recipe.part)) if worker is None else worker.process_rank
+    return Reporter(Path(recipe.folder), machine)
 
 
 def train(worker: Any) -> None:
@@ -175,5 +178,5 @@ def train(worker: Any) -> None:
 if __name__ == "__main__":
     plain = Recipe(**json.loads(sys.argv[1]))
     result = fit(plain)
-    if plain.part == 0 and not (plain.trainer and plain.lora_targets):
+    if plain.part == 0 and not plain.trainer:
         save_model(result, str(Path(plain.folder, "model.safetensors")))
