@@ -17,6 +17,7 @@ from benchmarks.__main__ import BENCHMARKS, find, main
 from benchmarks.harness import Pair, answer, interleave, row
 from benchmarks.paced.jobs import Link
 from benchmarks.peers import BareCopy, BareSocket, RayActors
+from benchmarks.peers.base import LR
 from benchmarks.pooled import recipes, try_recipe
 
 
@@ -204,13 +205,23 @@ def test_a_line_that_is_no_row_is_named(tmp_path: Path) -> None:
 
 
 def test_a_bare_socket_moves_a_megabyte_each_way() -> None:
+    """Each side sends the byte x, and receives into a buffer of y. The helper answers once it has received all."""
+    megabyte = 1 << 20
     with BareSocket(limit_s=60) as bare:
-        assert bare.exchange(1 << 20, 1 << 20) > 0
-        assert bare.exchange(10, 0) > 0
+        bare.exchange(10, 0)
+        bare.exchange(megabyte, megabyte)
+        _, received = bare._memory.of(0, megabyte)
+        assert received.tobytes().count(b"x") == megabyte
+        bare._pair.close()
+        assert bare._socket.recv(1) == b""  # Unread bytes on the helper's side would reset the connection instead.
 
 
 def test_a_copy_and_an_update_are_done() -> None:
-    assert BareCopy().copies_and_update(1000) > 0
+    bare = BareCopy()
+    for _ in range(2):
+        bare.copies_and_update(1000)
+    gradient, _, _, model = bare._update
+    torch.testing.assert_close(model, torch.ones(1000) - 2 * LR * gradient, rtol=0, atol=2e-7)
 
 
 def helper(pipe: Connection, index: int) -> None:

@@ -21,6 +21,7 @@ from paceline.comm import transport
 from paceline.comm.transport import EventLoop, FrameReader, Link, encode_head, tls
 from paceline.comm.transport import link as link_module
 from paceline.comm.transport.auth import MAGIC
+from paceline.comm.transport.dialer import Attempt, Dialer
 from paceline.errors import AddressError, AuthError, FrameError
 from tests.support.models import HANGS_S, wait_for
 
@@ -343,10 +344,17 @@ def test_stopping_does_not_wait_for_a_peer_that_reads_nothing(monkeypatch: pytes
     monkeypatch.setattr("paceline.comm.transport.event_loop.DRAIN_S", 0.2)
     here, there = socket.socketpair()
     box = Box()
-    box.attach(here).send(Note(1), [bytes(30_000_000)])
+    payload = bytes(30_000_000)
+    box.attach(here).send(Note(1), [payload])
     box.loop.stop()
-    box.loop.run()
-    there.close()
+    thread = threading.Thread(target=box.loop.run, daemon=True)
+    thread.start()
+    with there, there.makefile("rb") as stream:
+        thread.join(HANGS_S)
+        assert not thread.is_alive()
+        there.settimeout(HANGS_S)
+        assert len(stream.read()) < len(payload)  # The stream ends after the part that fitted the socket's buffer.
+    assert box.closed == []
 
 
 def test_calls_of_many_threads_are_made_in_each_threads_order() -> None:
@@ -477,7 +485,7 @@ def test_a_server_that_answers_drop_by_drop_does_not_stretch_the_timeout() -> No
         thread.join(HANGS_S)
 
 
-def test_a_full_backlog_is_waited_for(tmp_path: Path) -> None:
+def test_a_full_backlog_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(f"{tmp_path}/s")
     listener.listen(0)
@@ -485,12 +493,25 @@ def test_a_full_backlog_is_waited_for(tmp_path: Path) -> None:
     first.connect(f"{tmp_path}/s")
     box = Box()
     thread = threading.Thread(target=box.loop.run, daemon=True)
-    box.loop.call_after(0.3, lambda: box.loop.listen(listener, TOKEN, box.attach))
-    thread.start()
-    transport.connect(f"unix:{tmp_path}/s", TOKEN, HANGS_S).close()
+    open_directly = Dialer._open_directly
+
+    def listen_once_refused(dialer: Dialer, attempt: Attempt) -> socket.socket:
+        """The server accepts nothing until the client has met the full backlog, however slow the machine is."""
+        try:
+            return open_directly(dialer, attempt)
+        except BlockingIOError:
+            if not thread.is_alive():
+                box.loop.listen(listener, TOKEN, box.attach)
+                thread.start()
+            raise
+
+    monkeypatch.setattr(Dialer, "_open_directly", listen_once_refused)
+    with first, transport.connect(f"unix:{tmp_path}/s", TOKEN, HANGS_S) as second:
+        second.sendall(frame(7))
+        wait_for(lambda: box.got)
     box.loop.stop()
     thread.join(HANGS_S)
-    first.close()
+    assert box.got == [7]
 
 
 @pytest.mark.parametrize(

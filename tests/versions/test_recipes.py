@@ -94,7 +94,7 @@ def test_a_torchrun_program_gets_the_results_of_gloo(shell):
 
 def test_check_accepts_the_loop(shell):
     shutil.copy(loop.__file__, shell.folder)
-    shell.run("paceline check loop.py:train")
+    assert "No fault was found." in shell.run("paceline check loop.py:train")
 
 
 def test_compare_emulates_a_link(shell):
