@@ -7,6 +7,7 @@ import importlib
 import math
 import multiprocessing
 import os
+import signal
 import socket
 import sys
 import tempfile
@@ -109,7 +110,9 @@ def _run_rank(
     inboxes: list | None,
 ) -> None:
     die_with_parent()
-    faulthandler.dump_traceback_later(timeout_s, file=2)
+    # `dump_traceback_later` would wait for ever for the watchdog thread of pytest's own call, which a fork lacks.
+    faulthandler.register(signal.SIGALRM, file=2)
+    signal.setitimer(signal.ITIMER_REAL, timeout_s)
     os.environ["GLOO_SOCKET_IFNAME"] = socket.if_indextoname(1)  # loopback
     torch.set_num_threads(1)
     audit_schedule.TIME_SHARE = 0  # The later audits follow the clock, and would change what a test counts.
