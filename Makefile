@@ -11,7 +11,7 @@ PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
 .PHONY: cluster ray spark integrations deploy matrix corpus kernels gpu monitoring keras versions llamafactory fuzz lint bench docs clean
-.PHONY: site site-serve
+.PHONY: site site-serve dist
 
 ## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
 demo: $(READY)
@@ -30,7 +30,7 @@ test-slow: $(READY)
 	$(PYTEST) -n 2 tests/devices --tier slow
 
 ## make test-optional: the tests that install more software
-## `gpu` and `deploy` are each one long run that cannot be divided, so each belongs to one share.
+## `gpu`, `deploy` and `dist` are each one long run that cannot be divided, so each belongs to one share.
 in_share = $(if $(SHARE),$(filter $(1)/%,$(SHARE)),all)
 test-optional:
 	$(MAKE) versions
@@ -44,6 +44,7 @@ test-optional:
 	$(MAKE) monitoring
 	$(MAKE) spark
 	$(MAKE) keras
+	$(if $(call in_share,3),$(MAKE) dist SHARE=)
 # This comes last, because transformers imports torchao once it is installed.
 	$(if $(call in_share,2),$(MAKE) deploy SHARE=)
 
@@ -51,11 +52,13 @@ test-optional:
 test-all:
 	$(MAKE) test
 	$(MAKE) test-slow
+	$(MAKE) demo
 	$(MAKE) test-optional
 
-## make cluster: real SLURM, mpirun and torchrun in network namespaces; needs root, and installs Debian's packages
+## make cluster: real SLURM, mpirun, torchrun and sshd in network namespaces; needs root, and installs Debian's packages
 cluster: $(READY)
 	tests/cluster/install.sh
+	$(INSTALL) -e '.[huggingface]'
 	$(PYTEST) -n 3 -rsfE --timeout 900 tests/cluster
 
 ## make ray: runs on a Ray cluster of several nodes, all on this host
@@ -92,7 +95,8 @@ matrix: $(READY)
 corpus: $(READY)
 	$(INSTALL) -e '.[huggingface,lightning]' trl importlib_metadata requests
 	$(INSTALL_FOR_TESTS) --no-deps --upgrade --target .venv/corpus diffusers sentence-transformers timm torchvision
-	$(PYTEST) tests/corpus $(if $(GIVEN),--given $(GIVEN)) --given-seed $(or $(SEED),0)
+# These tests fork their process to save the imports, which they can do only without faulthandler's watchdog thread.
+	$(PYTEST) -o faulthandler_timeout=0 tests/corpus $(if $(GIVEN),--given $(GIVEN)) --given-seed $(or $(SEED),0)
 
 ## make kernels: TRL's and Liger's Triton kernels on two machines against one process, in Triton's interpreter
 ## They get a folder of their own, because PyTorch and TRL import Triton if they find it.
@@ -128,6 +132,14 @@ keras: $(READY)
 ## make versions: plain loops, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
 versions:
 	tests/versions/run.sh
+
+## make dist: build the sdist and the wheel in dist/, install each, and compare a Trainer run on two machines with one process
+dist: $(READY)
+	$(INSTALL) -e '.[huggingface]' build twine
+	rm -rf dist
+	$(BIN)/python -m build --quiet
+	$(BIN)/twine check --strict dist/*
+	$(PYTEST) tests/release
 
 ## make llamafactory: `paceline run` with LLaMA-Factory from PyPI in its own environment, compared with one process
 llamafactory:
@@ -173,4 +185,4 @@ $(READY): pyproject.toml constraints.txt
 	touch $@
 
 clean:
-	rm -rf .venv runs .pytest_cache .ruff_cache .mypy_cache .import_linter_cache .hypothesis
+	rm -rf .venv dist runs .pytest_cache .ruff_cache .mypy_cache .import_linter_cache .hypothesis

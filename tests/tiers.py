@@ -20,6 +20,8 @@ OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "kernels", "
 """These folders mostly have whole runs on real servers and libraries."""
 ALWAYS_FAST = "tests/generated/test_sample.py::test_a_program_"
 """The sample of generated programs belongs to `make test`, although each of them is a whole run."""
+IN_EVERY_SHARE = ("tests/cluster/test_ssh.py::test_the_readmes_command_gives_a_trainer_script_the_plain_weights",)
+"""These slow tests run in every share, because no commit may break the first command that a user types."""
 REMINDER_S = 10.0
 """The summary names tests of the fast tier that took longer than this, since their duration may not be recorded."""
 
@@ -60,9 +62,10 @@ def select(node_ids, durations, tier=None, share=(1, 1)):
     """
     duration_s = {each: durations.get(function_of(each), _assumed_s(each)) for each in node_ids}
     fast = {each for each in node_ids if duration_s[each] < SLOW_S or each.startswith(ALWAYS_FAST)}
-    slow = sorted(set(node_ids) - fast, key=lambda each: (-duration_s[each], each))
+    always = {each for each in node_ids if function_of(each) in IN_EVERY_SHARE} - fast
+    dealt = sorted(set(node_ids) - fast - always, key=lambda each: (-duration_s[each], each))
     index, count = share
-    chosen = set(slow[index - 1 :: count] or slow[-1:])
+    chosen = always | set(dealt[index - 1 :: count] or dealt[-1:])
     return {"fast": fast, "slow": chosen, None: fast | chosen}[tier]
 
 

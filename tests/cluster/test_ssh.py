@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from paceline import __version__
 from paceline.artifacts import folder_lock
@@ -18,6 +20,7 @@ from paceline.artifacts.checkpoints.checkpoint_folder import any_saved
 from paceline.comm.emulation import namespaces
 from paceline.runtime.cluster.invitation import Invitation
 from tests.support import ssh_server
+from tests.support.guides import README, ROOT, blocks
 from tests.support.models import wait_for
 from tests.support.processes import descendants, signal_all
 from tests.support.ssh_server import ALIAS, PORT, SshServer
@@ -135,6 +138,25 @@ def plain_weights(tmp_path_factory):
     (folder / "train.py").write_text(PROGRAM)
     execute(folder, "python train.py", GATES=str(folder))
     return torch.load(folder / "weights.pt")
+
+
+def test_the_readmes_command_gives_a_trainer_script_the_plain_weights(lab, tmp_path):
+    (command,) = [block.text.strip() for block in blocks(README) if block.argument == "tests/cluster/test_ssh.py"]
+    assert command.startswith("paceline ")
+    plain = tmp_path / "plain"
+    plain.mkdir()
+    for folder in (plain, lab.project):
+        shutil.copy(ROOT / "tests/support/trainer_script.py", folder / "train.py")
+    execute(plain, command.partition(" -- ")[2])
+
+    output = lab.start(command.removeprefix("paceline ")).expect_exit()
+
+    expected = load_file(plain / "out/model.safetensors")
+    torch.testing.assert_close(load_file(lab.project / "out/model.safetensors"), expected, rtol=0, atol=1e-5)
+    # One machine alone would give these weights too, so the other must have computed and reached the script's end.
+    assert "machines 0 and 1 take turns" in output
+    assert list(lab.server.home.glob("paceline-projects/*/project/imports-*.txt"))
+    lab.assert_nothing_is_left()
 
 
 def test_one_command_gives_the_plain_weights_and_keeps_odd_names_as_text(lab, plain_weights):
