@@ -283,6 +283,11 @@ def combinations_page() -> Iterator[str]:
         if limits := [f"- {a} with {b}: {text}" for (a, b), text in combinations.LIMITS.items() if a in names]:
             yield "\n".join(limits)
     yield (
+        '"Elastic joining" is a range of workers, as in `--workers 2:4`. A '
+        "[range of machines](machines.md#a-range-of-machines), as in `--machines 1:4`, is one worker, and also works "
+        "with Trainer, accelerate and Lightning."
+    )
+    yield (
         '"auto" is `preset="auto"`, which takes local steps when it finds them faster. A federation has '
         "[settings of its own](federated-settings.md): its sites always take local steps, and may come and go."
     )
@@ -294,8 +299,16 @@ def combinations_page() -> Iterator[str]:
         rows.append([f"`{label}`", *(outcome(via, setting) for via in BACKENDS)])
     yield table(["Setting", *(f"`{via}`" for via in BACKENDS)], rows)
     yield "## All exclusions"
-    everything = combinations.conflicts([*combinations.EXCLUSIONS, *combinations.FEATURES])
-    yield table(["Feature", "Does not support", "Reason", "Fix"], everything)
+    yield table(["Feature", "Does not support", "Reason", "Fix"], exclusion_rows())
+
+
+def exclusion_rows() -> list[list[str]]:
+    """Return a row for each exclusion. Front ends with the same exclusion share a row."""
+    features: dict[combinations.Exclusion, list[str]] = {}
+    for each in combinations.conflicts([*combinations.EXCLUSIONS, *combinations.FEATURES]):
+        key = each._replace(first="") if each.first in combinations.FRONT_ENDS else each
+        features.setdefault(key, []).append(each.first)
+    return [[", ".join(names), key.second, key.reason, key.fix] for key, names in features.items()]
 
 
 def support(first: str, second: str) -> str:

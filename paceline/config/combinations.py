@@ -310,6 +310,8 @@ LIMITS = {
     ("elastic joining", "paceline check"): _CHECKED_WITHOUT,
     ("local steps", "paceline check"): _CHECKED_WITHOUT,
     ("auto", "paceline check"): _CHECKED_WITHOUT,
+    ("machines", "local steps"): "They save traffic only between workers, and not between one worker's machines.",
+    ("machines", "elastic joining"): "Each worker joins as a whole pipeline of a fixed number of machines.",
 }
 """Pairs that work only in part."""
 
