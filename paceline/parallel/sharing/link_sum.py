@@ -1,4 +1,13 @@
-"""Sum gradients over the links between joined machines, while the last backward pass still runs."""
+"""Sum gradients over the links between joined machines, while the last backward pass still runs.
+
+This is the counterpart of DDP's bucketed all-reduce for machines that each run one rank. A *leaf* is a tensor that gets
+a gradient, usually a parameter, and has the same index on all machines. A machine's *term* of a leaf is the gradient
+from its own backward passes. A machine may have no term for a leaf, or a sparse one. A *bucket* is a group of terms
+that travels as one message, and a *manifest* tells the peers that a machine's terms are final.
+
+In each step, `gradients.py` runs every backward pass inside `collecting`. Once the script reads a gradient, clips or
+steps, it calls the base class's `finish` on every machine. That calls `_totals`, and adds the result to `.grad`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +30,7 @@ from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.trials import read_clock
 
 WHOLE = 0
-"""The number of the only slice into which two machines divide a gradient."""
+"""The coder numbers the slices of a term. Two machines send each term as a single slice, which has this number."""
 
 
 class _Manifest(msgspec.Struct, array_like=True):
@@ -32,7 +41,7 @@ class _Manifest(msgspec.Struct, array_like=True):
         buckets: The number of buckets for that peer, including those that follow this message.
         dense: The leaves for which the machine has a dense term.
         sparse: The leaves for which it has a sparse term.
-        line: Where its program needs the sum.
+        line: The line at which the machine's program needs the sum, for error messages.
     """
 
     passes: int
@@ -48,8 +57,13 @@ class LinkSum(GradientSum):
     Each of N machines gets one slice of every term, adds those in the order of the ranks, and sends the sum to all. It
     thus sends and receives 2 (N - 1) / N gradients. Two machines swap whole terms, which saves the second latency.
 
-    The last pass sends its terms in buckets while autograd computes the rest. If another pass follows after all, its
-    terms replace those, so a wrong guess costs traffic and never changes a bit of the result.
+    The pass that is expected to be the last sends its terms in buckets while autograd computes the rest. If another
+    pass follows after all, its terms replace those, so a wrong guess costs traffic and never changes a bit of the
+    result.
+
+    Args:
+        channel: Provides the mesh of the machines.
+        topic: Names this sum's messages, which keeps them apart from those of other sums.
 
     Attributes:
         coder: Turns the buckets into messages, and may compress them.
@@ -66,6 +80,7 @@ class LinkSum(GradientSum):
         self._topic = topic
         self._manifest_topic = f"the last {topic}"
         self._manifests: dict[int, _Manifest] = {}
+        """The manifests that have arrived for the current sum, by peer."""
         self._sent: set[int] = set()
         """The leaves whose current term the peers have been sent."""
         self._unannounced_buckets = 0
@@ -73,8 +88,10 @@ class LinkSum(GradientSum):
 
     @contextlib.contextmanager
     def collecting(self, leaves: Mapping[int, Tensor], is_last: bool = False) -> Iterator[None]:
-        if not (is_last and self._mesh.peers):
-            self._sent.clear()
+        """Add the gradients that arise in the block to this rank's terms. With `is_last`, send them as they arise."""
+        sends_early = is_last and bool(self._mesh.peers)
+        if not sends_early:
+            self._sent.clear()  # This pass may change terms that an earlier one has sent.
             with self.adding(leaves):
                 yield
             return
@@ -84,11 +101,12 @@ class LinkSum(GradientSum):
         ready: dict[int, Tensor] = {}
 
         def on_gradient(leaf: Tensor) -> None:
-            if (term := leaf.grad) is None:
+            term = leaf.grad  # Inside `adding`, `.grad` is this rank's term.
+            if term is None:
                 return
             index = indices[id(leaf)]
             ready[index] = term
-            self._sent.discard(index)
+            self._sent.discard(index)  # Any term that the peers have for this leaf is outdated.
             if schedule.ends_bucket(term):
                 self._send_early(ready)
                 ready.clear()
@@ -98,14 +116,18 @@ class LinkSum(GradientSum):
         self._send_early(ready)
 
     def include(self, leaves: Mapping[int, Tensor]) -> None:
+        """Name leaves for which any rank may have terms. The first call after `finish` or `discard` begins a sum."""
         if not self._leaves:
             self.coder.begin(leaves)
         super().include(leaves)
 
     def is_awaited(self, passes: int) -> bool:
         """Return whether another machine waits for the sum of so many passes, because its script reads a gradient."""
-        manifests = map(self._find_manifest, self._mesh.peers)
-        return any(each is not None and each.passes <= passes for each in manifests)
+        for peer in self._mesh.peers:
+            manifest = self._find_manifest(peer)
+            if manifest is not None and manifest.passes <= passes:
+                return True
+        return False
 
     def discard(self) -> None:
         super().discard()
@@ -114,12 +136,20 @@ class LinkSum(GradientSum):
         self._manifests = {}
 
     def _totals(self, passes: int, meanwhile: Callable[[], object]) -> dict[int, tuple[Tensor, bool]]:
+        """Complete the exchange. Return each leaf's dense sum, and whether any machine's term of it was dense.
+
+        Args:
+            passes: The number of backward passes that the sum covers. It must be the same on all machines.
+            meanwhile: Other work, which runs while this machine's terms travel.
+        """
         if not self._leaves:
             return super()._totals(passes, meanwhile)
         self._send_rest(passes)
         meanwhile()
+
         terms = {index: term.detach().to_dense() for index, term in self._terms.items()}
         if self._mesh.size == 2:
+            # With compression, this machine must add the same rounded values as its peer, or their sums would differ.
             self.coder.round_as_sent(terms, WHOLE)
             totals = self._add_whole_terms(terms, passes)
         elif self._mesh.size > 2:
@@ -127,34 +157,45 @@ class LinkSum(GradientSum):
         else:
             totals = terms
         self.coder.finish()
+
+        # All terms travel as dense tensors. `finish` makes a sum sparse again if all of its terms were sparse.
         dense = {index for index, term in self._terms.items() if not term.is_sparse}
-        dense.update(*(each.dense for each in self._manifests.values()))
+        for manifest in self._manifests.values():
+            dense.update(manifest.dense)
         return {index: (_laid_out_like(self._leaves[index], total), index in dense) for index, total in totals.items()}
 
     # Sending ----------------------------------------------------------------------------------------------------------
 
     def _schedule(self, tensors: Iterable[Tensor]) -> BucketSchedule:
+        """Plan where the buckets end. A message holds one slice of a bucket, so the minimum grows with the slices."""
         slices = self._mesh.size if self._mesh.size > 2 else 1
         return BucketSchedule(tensors, min_bytes=EARLY_BYTES * slices)
 
     def _buckets(self, tensors: Mapping[int, Tensor]) -> list[dict[int, Tensor]]:
         """Divide finished tensors into buckets, so that a peer can work on one while the next travels."""
         schedule = self._schedule(tensors.values())
-        runs: list[dict[int, Tensor]] = [{}]
+        buckets: list[dict[int, Tensor]] = []
+        current: dict[int, Tensor] = {}
         for index, tensor in tensors.items():
-            runs[-1][index] = tensor
+            current[index] = tensor
             if schedule.ends_bucket(tensor):
-                runs.append({})
-        return [bucket for run in runs for bucket in self._group(run)]
+                buckets += self._split_by_format(current)
+                current = {}
+        return buckets + self._split_by_format(current)
 
-    def _group(self, tensors: Mapping[int, Tensor]) -> list[dict[int, Tensor]]:
+    def _split_by_format(self, tensors: Mapping[int, Tensor]) -> list[dict[int, Tensor]]:
+        """Divide tensors into buckets with one dtype, device and codec each."""
+        # The coder must not compress a leaf that has a sparse term on any machine.
         sparse = [index for index, tensor in tensors.items() if tensor.is_sparse]
-        sparse += [index for manifest in self._manifests.values() for index in manifest.sparse]
+        for manifest in self._manifests.values():
+            sparse += manifest.sparse
         return self.coder.group(tensors, self._leaves, sparse)
 
     def _send_early(self, terms: Mapping[int, Tensor]) -> None:
-        for bucket in self._group(terms):
-            # The copy to the host would wait for the queued kernels, whose time belongs to the pass.
+        """Send terms during a backward pass, ahead of the manifest."""
+        for bucket in self._split_by_format(terms):
+            # The copy to the host would wait for the queued kernels, whose time belongs to the pass. `read_clock`
+            # waits for them first, so that `busy_s` counts only the sending.
             device = next(iter(bucket.values())).device
             began_s = read_clock(device)
             self._send(bucket)
@@ -166,7 +207,8 @@ class LinkSum(GradientSum):
         """Send the manifest, and then the terms that no backward pass has sent."""
         if not self._mesh.peers:
             return
-        buckets = self._buckets({index: term for index, term in self._terms.items() if index not in self._sent})
+        unsent = {index: term for index, term in self._terms.items() if index not in self._sent}
+        buckets = self._buckets(unsent)
         manifest = _Manifest(
             passes=passes,
             buckets=self._unannounced_buckets + len(buckets),
@@ -182,6 +224,7 @@ class LinkSum(GradientSum):
         self.meter.end_terms()
 
     def _send(self, bucket: Mapping[int, Tensor]) -> None:
+        """Send an only peer the whole bucket. Of several peers, send each the slice of every term that it adds up."""
         mesh = self._mesh
         terms = {index: term.to_dense().reshape(-1) for index, term in bucket.items()}
         if mesh.size == 2:
@@ -196,8 +239,10 @@ class LinkSum(GradientSum):
     # Receiving --------------------------------------------------------------------------------------------------------
 
     def _find_manifest(self, peer: int) -> _Manifest | None:
+        """Return the peer's manifest for the current sum, or None if it has not arrived. This never waits."""
         if peer not in self._manifests and self._mesh.has_message(peer, self._manifest_topic):
-            self._manifests[peer] = msgspec.msgpack.decode(self._mesh.take(peer, self._manifest_topic), type=_Manifest)
+            payload = self._mesh.take(peer, self._manifest_topic)
+            self._manifests[peer] = msgspec.msgpack.decode(payload, type=_Manifest)
         return self._manifests.get(peer)
 
     def _receive(self, peer: int, passes: int) -> Iterator[dict[int, Tensor]]:
@@ -208,26 +253,33 @@ class LinkSum(GradientSum):
             has_manifest = peer in self._manifests or mesh.has_message(peer, self._manifest_topic)
             return has_manifest or mesh.has_message(peer, self._topic)
 
-        # A link keeps its order, so a bucket that arrives before the manifest belongs to this sum.
+        # Only the manifest says how many buckets there are. A link keeps its order, so a bucket that arrives before
+        # the manifest belongs to this sum.
         received = 0
-        mesh.wait(has_news)
-        while (manifest := self._find_manifest(peer)) is None:
+        while True:
+            mesh.wait(has_news)
+            manifest = self._find_manifest(peer)
+            if manifest is not None:
+                break
             yield unpack(mesh.take(peer, self._topic), self._leaves)
             received += 1
-            mesh.wait(has_news)
+
         if manifest.passes != passes:
-            theirs = f"machine {mesh.machines[peer]} reads gradients after {manifest.passes} backward passes"
-            own = f"machine {mesh.machines[mesh.rank]} after {passes}"
-            error = ScriptError(
-                f"{at_line(theirs, manifest.line)}, and {at_line(own, program_line())}",
-                "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
-            )
-            mesh.fail_diverged(error)
+            mesh.fail_diverged(self._unequal_passes_error(peer, manifest, passes))
         for _ in range(manifest.buckets - received):
             yield unpack(mesh.take(peer, self._topic), self._leaves)
 
+    def _unequal_passes_error(self, peer: int, manifest: _Manifest, passes: int) -> ScriptError:
+        mesh = self._mesh
+        theirs = f"machine {mesh.machines[peer]} reads gradients after {manifest.passes} backward passes"
+        own = f"machine {mesh.machines[mesh.rank]} after {passes}"
+        return ScriptError(
+            f"{at_line(theirs, manifest.line)}, and {at_line(own, program_line())}",
+            "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
+        )
+
     def _announced(self, peer: int, received: Mapping[int, Tensor]) -> dict[int, Tensor]:
-        """Leave out what a peer has sent for a sum that it then discarded."""
+        """Keep the leaves that the peer's manifest names. It has sent the others for a sum that it then discarded."""
         manifest = self._manifests[peer]
         return {index: received[index] for index in (*manifest.dense, *manifest.sparse)}
 
@@ -238,33 +290,47 @@ class LinkSum(GradientSum):
         (peer,) = self._mesh.peers
         sums: dict[int, Tensor] = {}
         for bucket in self._receive(peer, passes):
-            if common := [index for index in bucket if index in terms]:
+            common = [index for index in bucket if index in terms]
+            if common:
                 own = [terms[index] for index in common]
                 theirs = [bucket.pop(index).view_as(terms[index]) for index in common]
                 # This rank's terms stay as they are, because the peer may still replace its own.
                 sums.update(zip(common, torch._foreach_add(own, theirs), strict=True))
-            sums.update({index: term.clone() for index, term in bucket.items()})
+            # Only the peer has a term for the remaining leaves. Unpacked tensors are views of their message.
+            for index, term in bucket.items():
+                sums[index] = term.clone()
+        # Where the peer has no term, this rank's term is the sum.
         return terms | self._announced(peer, sums)
 
     def _reduce_scatter(self, terms: Mapping[int, Tensor], passes: int) -> dict[int, Tensor]:
         """Return a flat tensor for each leaf that has a term anywhere. Only this rank's slice of it is the sum."""
         mesh = self._mesh
         totals = {index: flat(term) for index, term in terms.items()}
+
+        # A fixed order of additions makes the last bits independent of which message arrives first.
         sums: dict[int, Tensor] = {}
         for rank in range(mesh.size):
             if rank == mesh.rank:
                 slices = {index: total.tensor_split(mesh.size)[rank] for index, total in totals.items()}
             else:
-                latest = {index: term for bucket in self._receive(rank, passes) for index, term in bucket.items()}
-                slices = self._announced(rank, latest)
-            if common := [index for index in slices if index in sums]:
+                slices = self._receive_slices(rank, passes)
+            common = [index for index in slices if index in sums]
+            if common:
                 torch._foreach_add_([sums[index] for index in common], [slices[index] for index in common])
-            sums = slices | sums
-        for index, own in sums.items():
-            if index not in totals:
-                totals[index] = own.new_empty(self._leaves[index].numel())
-            totals[index].tensor_split(mesh.size)[mesh.rank].copy_(own)
+            sums = slices | sums  # The first slice of a leaf starts its sum, and later ones are added to it in place.
+
+        for index, summed_slice in sums.items():
+            if index not in totals:  # Only other ranks have a term.
+                totals[index] = summed_slice.new_empty(self._leaves[index].numel())
+            totals[index].tensor_split(mesh.size)[mesh.rank].copy_(summed_slice)
         return totals
+
+    def _receive_slices(self, peer: int, passes: int) -> dict[int, Tensor]:
+        """Wait for all of a peer's buckets, and return this rank's slice of each of its final terms."""
+        latest: dict[int, Tensor] = {}
+        for bucket in self._receive(peer, passes):
+            latest.update(bucket)
+        return self._announced(peer, latest)
 
     def _all_gather(self, totals: dict[int, Tensor]) -> dict[int, Tensor]:
         """Send this rank's slices of the flat sums to all, and fill in those of the others."""
@@ -276,17 +342,21 @@ class LinkSum(GradientSum):
             payload = self.coder.pack(bucket, mesh.rank)
             for peer in mesh.peers:
                 mesh.post(peer, topic, payload)
-        self.coder.round_as_sent(own, mesh.rank)
+        self.coder.round_as_sent(own, mesh.rank)  # With compression, this rank must keep the values that its peers get.
+
+        # Every rank has the same leaves by now, so no manifest is needed to tell when a peer's slices are complete.
         for peer in mesh.peers:
             missing = dict(slices)
             while missing:
-                for index, values in unpack(mesh.take(peer, topic), self._leaves).items():
-                    missing.pop(index)[peer].copy_(values)
+                bucket = unpack(mesh.take(peer, topic), self._leaves)
+                for index, values in bucket.items():
+                    leaf_slices = missing.pop(index)
+                    leaf_slices[peer].copy_(values)
         return totals
 
 
 def new_sum(channel: Channel, topic: str) -> GradientSum:
-    """Return the sum that suits the channel."""
+    """Return a `LinkSum` for joined machines, and otherwise the sum that uses `torch.distributed`."""
     return LinkSum(channel, topic) if isinstance(channel, LinkChannel) else GradientSum(channel)
 
 
@@ -311,4 +381,6 @@ def _after_accumulation(leaves: Iterable[Tensor], on_gradient: Callable[[Tensor]
 def _laid_out_like(leaf: Tensor, values: Tensor) -> Tensor:
     """Return flat or shaped values in the layout that autograd gives the leaf's gradient."""
     shaped = values if values.shape == leaf.shape else values.view(leaf.shape)
-    return shaped.data if shaped.stride() == leaf.stride() else torch.empty_like(leaf, dtype=values.dtype).copy_(shaped)
+    if shaped.stride() == leaf.stride():
+        return shaped.data
+    return torch.empty_like(leaf, dtype=values.dtype).copy_(shaped)
