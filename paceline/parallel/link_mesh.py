@@ -1,7 +1,15 @@
-"""The mesh of a worker whose ranks are joined machines, over paceline's own links.
+"""Messages and collectives between joined machines, over paceline's own links instead of `torch.distributed`.
 
-Sending never waits for the receiver, and a control operation waits only for the ranks whose values it returns. Every
-rank still announces every operation to its neighbours, which notice if it has taken another branch.
+Each machine runs the script as one rank of a worker, and has one `LinkMesh`. The mesh offers two kinds of traffic:
+
+- *Messages* are bytes under a *topic*, which is like a tag in MPI. `post` sends one without waiting for the receiver,
+  and `take` waits for one. Gradients and activations travel this way.
+- *Control operations* are the small, named collectives of `RankMesh`, such as `all_gather` and `broadcast`. One waits
+  only for the ranks whose values it returns. Every rank still announces every operation to its neighbours, which
+  notice if its script has taken another branch. The machines have then *diverged*, which ends the run.
+
+Two threads use the mesh. The links' thread calls `deliver` with each arriving message. The script's thread sends, and
+blocks only in `wait`, unless it asks to wait for room on a link.
 
 An exception cannot leave a machine waiting. One that the script does not catch ends the run. After one that it catches,
 the machine's next operation is a barrier, which only machines with an exception at the same place pass. A machine that
@@ -35,22 +43,26 @@ from paceline.parallel.program_line import at_line, program_line
 Found = TypeVar("Found")
 Bytes = bytes | bytearray | memoryview
 
-CONTROL, TENSORS = "control", "tensors"
-"""The topics of control operations and of `send`. Messages of one topic and sender arrive in order."""
+CONTROL = "control"
+"""The topic of control operations. Messages of one topic and sender arrive in order."""
+
+TENSORS = "tensors"
+"""The topic of `send` and `receive`."""
 
 RELAYED = "relayed"
-"""The topic that wraps a message of `spread`, with its source's rank and the machines of all ranks."""
+"""The topic of a `_Relayed` message."""
 
 RAISED = "raised"
 """The topic on which a machine describes an exception, for the error with which the others may have to end."""
 
 STALLED = "stalled"
-"""The topic on which a waiting machine sends its `Traffic`."""
+"""The topic on which a waiting machine sends its `Traffic`, the counts by which a deadlock is recognized."""
 
 PATIENCE_S = 5.0
 """A rank that hears nothing for so long looks for a deadlock."""
 
 PATIENCE_AFTER_EXCEPTION_S = 0.1
+"""Replaces `PATIENCE_S` once a machine has raised an exception, after which a deadlock is likely."""
 
 MAX_EXCEPTION_CHARACTERS = 1000
 
@@ -59,12 +71,30 @@ CAUGHT_FIX = "prevent the exception, such as by leaving out that batch before th
 STALL_S = 30.0
 """A rank that hears nothing for so long tells all others at which operation it is."""
 
+
+class _Relayed(msgspec.Struct, array_like=True):
+    """Wraps a message of `spread`, which the machines pass on to each other.
+
+    Attributes:
+        source: The rank that has sent it first.
+        machines: The machine of each rank, as the source knows them. It may have finished `keep` before a receiver.
+    """
+
+    source: int
+    machines: list[int]
+    topic: str
+    payload: memoryview
+
+
 _ANNOUNCEMENTS = msgspec.msgpack.Decoder(Announcement)
-_RELAYED = msgspec.msgpack.Decoder(tuple[int, list[int], str, memoryview])
+_RELAYED = msgspec.msgpack.Decoder(_Relayed)
 
 
 class PeerLinks(Protocol):
-    """Carries messages to the other ranks, whose `LinkMesh.deliver` receives each exactly once."""
+    """Carries messages to the other machines, whose `LinkMesh.deliver` receives each exactly once.
+
+    `MachineLinks` implements it. Here, a `peer` is a machine's number, which is not always its current rank.
+    """
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         """Queue a message, and return at once. The payload must never change."""
@@ -84,18 +114,25 @@ class Lender(Protocol):
 
 
 class LinkMesh(RankMesh):
-    """A pipeline's ranks, which may have unlike devices. It creates no process group.
+    """One machine's view of the ranks of its worker, which may have unlike devices. It creates no process group.
+
+    A machine has two numbers. Its *rank* is its position among the machines that still train, and changes if `keep`
+    leaves some out. Its *machine number* is its first rank, under which the links and the user know it for good. In
+    this class, `peer` and `source` are ranks, and `machine` is a machine number.
 
     Attributes:
-        memory_bytes: The memory that the user has granted this rank, or None to measure it.
-        on_ample_memory: Is called if the stages leave much memory unused.
+        peers: The other ranks.
+        machines: The machine number of each rank.
+        listeners: By topic, a function that takes its messages and their machines at once, in the links' thread.
         waits: The number of control operations in which this rank needed another rank's value.
         waited_s: The time that this rank has waited for messages.
-        machines: The number under which the links and the user know each rank. It is the rank until `keep`.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
-        listeners: By topic, a function that takes its messages and their machines at once, in the links' thread.
-        find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the current way cannot.
+        meetings: Finds out whether a use of the model is a *solo call*, which only one machine makes.
         lending: Reaches other machines' weights in a solo call. It exists once the model is split.
+        memory_bytes: The memory that the user has granted this rank, or None to measure it.
+        on_ample_memory: Is called if the model leaves much memory unused.
+        find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the machines cannot do that
+            in their current way of sharing the work.
     """
 
     meetings: MachineMeetings
@@ -110,46 +147,66 @@ class LinkMesh(RankMesh):
         first_failure: FirstFailure | None = None,
     ) -> None:
         super().__init__(parallel, rank, device, first_failure)
-        self.links, self.spans_hosts, self.waits = links, True, 0
+        self.links = links
+        self.spans_hosts = True
+        self.peers = [peer for peer in range(self.size) if peer != rank]
+        self.machines = list(range(self.size))
+        self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
+        self.waits = 0
+        self.waited_s = 0.0
+        self.on_leaving: Callable[[list[int]], object] = lambda _: None
+        self.meetings = MachineMeetings(self)
         self.memory_bytes: int | None = None
         self.on_ample_memory: Callable[[], object] = lambda: None
-        self.machines, self.waited_s = list(range(self.size)), 0.0
-        self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None
-        self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
-        self.meetings = MachineMeetings(self)
+
+        self._own_machine = rank
         self._is_closed = False
-        self.peers = [peer for peer in range(self.size) if peer != rank]
-        self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
-        self._changed, self._news = threading.Condition(), 0
-        self._rounds, self._own_machine = ControlRounds(rank, self.size), rank
-        self._deadlocks = DeadlockDetector()
         self._failed_places: list[str] = []
         """Where this machine has raised since its latest operation."""
+        self._divergence: ScriptError | None = None
+        """The error of `fail_diverged`, which every later operation raises again."""
+
+        self._changed = threading.Condition()
+        """Guards the following attributes, which both threads change."""
+        self._news = 0
+        """Counts the events that may end a wait, so that `wait` misses none while it does not hold the lock."""
+        self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
+        """The messages that have not been taken yet, by machine and topic."""
+        self._rounds = ControlRounds(rank, self.size)
+        """The state machine of the control operations. It collects their values, and says what to send."""
+        self._deadlocks = DeadlockDetector()
         self._exceptions: list[str] = []
         """Describes the exceptions of any machine after which the machines have not met yet."""
-        self._divergence: ScriptError | None = None
+
         self.first_failure.subscribe(lambda _: self._notify())
+
+    # Arriving messages, in the links' thread --------------------------------------------------------------------------
 
     def deliver(self, machine: int, topic: str, payload: Bytes) -> None:
         """Accept a message, and pass on what other ranks need of it, also while the script's thread is busy."""
-        if topic == STALLED:
+        if topic == STALLED:  # It reports the counts of messages, so neither end counts it, and it ends no wait.
             with self._changed:
                 self._deadlocks.stalled[machine] = msgspec.msgpack.decode(payload, type=Traffic)
             return
         self._accept(machine, topic, payload)
-        with self._changed:  # It counts only once it has had all its effects.
+        # A message counts only once it has had all its effects. Before, the counts could suggest a deadlock.
+        with self._changed:
             self._deadlocks.received[machine] += 1
 
     def _accept(self, machine: int, topic: str, payload: Bytes) -> None:
         if topic == RELAYED:
-            source, machines, topic, content = _RELAYED.decode(payload)
-            self._relay(source, machines, payload)
-            machine, payload = machines[source], content
+            relayed = _RELAYED.decode(payload)
+            self._relay(relayed.source, relayed.machines, payload)
+            # The wrapped message is handled as if its source had sent it directly.
+            machine = relayed.machines[relayed.source]
+            topic = relayed.topic
+            payload = relayed.payload
         if topic == CONTROL:
-            self._advance(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
+            self._advance_rounds(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
             return
-        if (listener := self.listeners.get(topic)) is not None:
+        listener = self.listeners.get(topic)
+        if listener is not None:
             listener(machine, payload)
             return
         with self._changed:
@@ -159,8 +216,13 @@ class LinkMesh(RankMesh):
                 self._inbox[machine, topic].append(payload)
             self._notify()
 
+    # Sending messages -------------------------------------------------------------------------------------------------
+
     def post(self, peer: int, topic: str, payload: Bytes, waits_for_room: bool = False) -> None:
-        """Queue a message for another rank. The payload must never change."""
+        """Queue a message for another rank. The payload must never change.
+
+        With `waits_for_room`, first wait while much data is queued for that rank, which bounds the queue's memory.
+        """
         if waits_for_room:
             self.links.wait_for_room(self._machine(peer))
         self._post(self._machine(peer), topic, payload)
@@ -176,37 +238,52 @@ class LinkMesh(RankMesh):
         return sum(self._deadlocks.sent[machine] for machine in self.machines)
 
     def spread(self, topic: str, payload: Bytes) -> None:
-        """Send a message to all other ranks, through this one's neighbours. One of `post` may overtake it."""
+        """Send a message to all other ranks.
+
+        Many machines form a tree, and pass the message on along it. A later message of `post` may then overtake it.
+        """
         if is_tree(self.size):
-            self._relay(self.rank, self.machines, msgspec.msgpack.encode((self.rank, self.machines, topic, payload)))
+            relayed = _Relayed(source=self.rank, machines=self.machines, topic=topic, payload=memoryview(payload))
+            self._relay(self.rank, self.machines, msgspec.msgpack.encode(relayed))
         else:
             for peer in self.peers:
                 self.post(peer, topic, payload)
 
     def _relay(self, source: int, machines: list[int], wrapped: Bytes) -> None:
-        """The message names the machines, because its source may have finished `keep` before this rank."""
-        for peer, sources in routes(machines.index(self._own_machine), len(machines)).items():
+        """Send an encoded `_Relayed` to the neighbours that get the messages of `source` through this machine."""
+        own_rank = machines.index(self._own_machine)  # The route follows the source's numbering of the ranks.
+        for peer, sources in routes(own_rank, len(machines)).items():
             if source in sources:
                 self._post(machines[peer], RELAYED, wrapped)
 
     def _machine(self, peer: int) -> int:
-        """A negative number stands for the server."""
+        """Return the machine number of a rank. A negative number stands for the server, and stays as it is."""
         if peer >= self.size:
             raise ScriptError("the program reads an output of a machine that has left", "call the model again")
         return peer if peer < 0 else self.machines[peer]
 
+    # Leaving ----------------------------------------------------------------------------------------------------------
+
     def keep(self, ranks: Sequence[int]) -> None:
-        """Continue with these ranks only, and number them from 0. All ranks call this, and the leader is kept."""
+        """Continue with these ranks only, and number them from 0. All ranks call this, and rank 0 must be kept."""
         self.barrier("leaving machines out")
-        self.on_leaving([machine for rank, machine in enumerate(self.machines) if rank not in ranks])
+        leaving = [machine for rank, machine in enumerate(self.machines) if rank not in ranks]
+        self.on_leaving(leaving)
         self.renumber(ranks)
 
     def renumber(self, ranks: Sequence[int]) -> None:
         """Do this rank's part of `keep`, without communication."""
-        self.machines, self.rank = [self.machines[rank] for rank in ranks], ranks.index(self.rank)
-        self.size, self.parallel = len(ranks), dataclasses.replace(self.parallel, pipeline=len(ranks))
+        machines = [self.machines[rank] for rank in ranks]
+        own_rank = ranks.index(self.rank)
+        parallel = dataclasses.replace(self.parallel, pipeline=len(ranks))  # Machines lie along this dimension.
+
+        self.machines = machines
+        self.rank = own_rank
+        self.size = len(ranks)
+        self.parallel = parallel
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
-        self._rounds.rank, self._rounds.size = self.rank, self.size
+        self._rounds.rank = self.rank
+        self._rounds.size = self.size
         self._rounds.machines = self.machines
 
     def close(self) -> None:
@@ -214,36 +291,47 @@ class LinkMesh(RankMesh):
         self._is_closed = True
         self._notify()
 
+    # Waiting, in the script's thread ----------------------------------------------------------------------------------
+
     def has_message(self, peer: int, topic: str) -> bool:
         """Return whether `take` would return at once."""
         return bool(self._inbox.get((self._machine(peer), topic)))
 
     def take(self, peer: int, topic: str) -> Bytes:
         """Wait for the next message of this topic from `peer`, and return it."""
-        self.wait(lambda: self.has_message(peer, topic), works=peer >= 0)
+        is_from_server = peer < 0
+        self.wait(lambda: self.has_message(peer, topic), works=not is_from_server)
         with self._changed:
-            payload = (queue := self._inbox[self._machine(peer), topic]).popleft()
+            key = (self._machine(peer), topic)
+            queue = self._inbox[key]
+            payload = queue.popleft()
             if not queue:
-                del self._inbox[self._machine(peer), topic]
+                del self._inbox[key]
         return payload
 
     def wait(self, find: Callable[[], Found | None], works: bool = True) -> Found:
-        """Return the first true result of `find`, which is called after each message.
+        """Block until `find` returns a true value, and return that value.
 
-        If the rank `works`, it spends the time on its `backlog`.
+        Args:
+            find: Is called after each message, with the mesh's lock held.
+            works: Whether this is a wait for other ranks. The rank then spends the time on its `backlog` of queued
+                backward passes and on other machines' requests, and looks for a deadlock.
 
         Raises:
-            ScriptError: Another rank has announced a different operation.
+            ScriptError: The machines have diverged, or the mesh is closed.
             PacelineError: The worker has failed.
         """
         while True:
             with self._changed:
                 divergence = self._rounds.error
-                if divergence is None and (found := find()):
-                    return found
-                news = self._news
+                if divergence is None:
+                    found = find()
+                    if found:
+                        return found
+                seen_news = self._news
                 failure = self.first_failure.error
                 is_closed = self._is_closed
+
             if divergence is not None:
                 self.fail_diverged(divergence)
             if failure is not None:
@@ -251,73 +339,77 @@ class LinkMesh(RankMesh):
             if is_closed:
                 what = "the model is used after its machines have left the run, and each holds only its stages"
                 raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
-            if not (works and (self.backlog.work() or self.meetings.serve())):
-                self._await_news(news, is_for_peers=works)
 
-    def _await_news(self, seen: int, is_for_peers: bool) -> None:
+            has_worked = works and (self.backlog.work() or self.meetings.serve())
+            if not has_worked:
+                self._watch_until_news(seen_news, is_for_peers=works)
+
+    def _watch_until_news(self, seen_news: int, is_for_peers: bool) -> None:
+        """Sleep until `_news` differs from `seen_news`. Wake up at intervals to check whether it ever will."""
         began_s = time.monotonic()
-        has_stalled = False
+        has_announced_stall = False
         meetings = self.meetings
         patience_s = min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exceptions else PATIENCE_S)
-        while not self._wait_for_news(seen, min(patience_s, POLL_S) if meetings.is_active else patience_s):
+        while True:
+            # A solo call can begin only once all machines are found waiting, so meetings need frequent checks.
+            interval_s = min(patience_s, POLL_S) if meetings.is_active else patience_s
+            if self._wait_for_news(seen_news, interval_s):
+                return
+
             waited_s = time.monotonic() - began_s
             if waited_s > CONTROL_TIMEOUT_S:
                 raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
-            if waited_s >= STALL_S and not has_stalled:
-                has_stalled = True
-                self._advance(self._rounds.on_stall)
+            if waited_s >= STALL_S and not has_announced_stall:
+                has_announced_stall = True
+                self._advance_rounds(self._rounds.on_stall)
             meetings.check_absence()
-            if not (is_for_peers and self.peers and self._is_deadlocked(seen)):
+
+            may_be_deadlocked = is_for_peers and bool(self.peers)
+            if not (may_be_deadlocked and self._is_deadlocked(seen_news)):
                 continue
-            if meetings.resolves_deadlock:
+            if meetings.resolves_deadlock:  # The others wait for a machine that is about to make a solo call.
                 meetings.resolve_deadlock()
                 return
             if waited_s >= patience_s:
                 what = f"the machines have diverged: all wait, {self._deadlocks.places(self.machines)}"
                 self.fail_diverged(ScriptError(what, SAME_CALLS))
 
-    def _is_deadlocked(self, seen: int) -> bool:
-        """Tell the other machines that this one is waiting, and return whether all are for good."""
+    def _is_deadlocked(self, seen_news: int) -> bool:
+        """Tell the other machines that this one is waiting, and return whether all of them wait for good."""
         detector = self._deadlocks
         with self._changed:
-            if self._news != seen:
+            if self._news != seen_news:  # Something has happened since the timeout, which may end this wait.
                 return False
             traffic = detector.traffic(at_line(f"after {self.last_call!r}", program_line()))
             is_new = traffic != detector.stalled.get(self._own_machine)
             detector.stalled[self._own_machine] = traffic
             is_deadlocked = detector.is_deadlocked(self.machines)
         # The others must not end the run over a deadlock that this machine resolves.
-        for peer in self.peers if is_new and not self.meetings.resolves_deadlock else ():
-            self.links.post(self._machine(peer), STALLED, msgspec.msgpack.encode(traffic))
+        if is_new and not self.meetings.resolves_deadlock:
+            for peer in self.peers:
+                # `_post` would count this message, and so outdate the counts that it carries.
+                self.links.post(self._machine(peer), STALLED, msgspec.msgpack.encode(traffic))
         return is_deadlocked
 
-    def _wait_for_news(self, seen: int, timeout_s: float) -> bool:
+    def _wait_for_news(self, seen_news: int, timeout_s: float) -> bool:
+        """Return True once `_news` differs from `seen_news`, or False after the timeout."""
         with self._changed:
             began_s = time.perf_counter()
-            has_news = self._changed.wait_for(lambda: self._news != seen, timeout_s)
+            has_news = self._changed.wait_for(lambda: self._news != seen_news, timeout_s)
             self.waited_s += time.perf_counter() - began_s
         return has_news
 
     def _notify(self) -> None:
+        """Make `wait` check its conditions again. The lock is reentrant, so the caller may hold it."""
         with self._changed:
             self._news += 1
             self._changed.notify_all()
 
-    def _advance(self, event: Callable[[], Outgoing]) -> None:
-        """Send outside the lock, because the links hold their own lock when they call `deliver`."""
-        with self._changed:
-            known = len(self._rounds.values)
-            outgoing, machines = event(), self.machines
-            if len(self._rounds.values) > known or self._rounds.error is not None:
-                self._notify()
-        for peer, announcement in outgoing:
-            if peer is None:
-                self.spread(CONTROL, msgspec.msgpack.encode(announcement))
-            else:
-                self._post(machines[peer], CONTROL, msgspec.msgpack.encode(announcement))
+    # Control operations -----------------------------------------------------------------------------------------------
 
     def _exchange(self, name: str, value: Any, sources: Sequence[int]) -> list[msgspec.Raw]:
-        own, rounds = msgspec.Raw(msgspec.msgpack.encode(value)), self._rounds
+        """Carry out any of the base class's collectives: offer `value`, and return the encoded values of `sources`."""
+        own = msgspec.Raw(msgspec.msgpack.encode(value))
         if not self.peers:
             return [own for _ in sources]
         if self._divergence is not None:
@@ -326,15 +418,39 @@ class LinkMesh(RankMesh):
             raise self.meetings.needs_others(name)
         if self._failed_places:
             self._meet_after_exceptions()
-        self._advance(lambda: rounds.start(name, own, sources, program_line()))
-        self.waits += any(source != self.rank for source in sources)
+
+        rounds = self._rounds
+        self._advance_rounds(lambda: rounds.start(name, own, sources, program_line()))
+        if any(source != self.rank for source in sources):
+            self.waits += 1
         self.wait(lambda: len(rounds.values) == len(sources))
         return [rounds.values[source] for source in sources]
+
+    def _advance_rounds(self, event: Callable[[], Outgoing]) -> None:
+        """Apply an event to `_rounds` under the lock, and send the announcements that it returns."""
+        with self._changed:
+            values_before = len(self._rounds.values)
+            outgoing = event()
+            machines = self.machines  # Once the script's thread has woken, it may `renumber` the ranks.
+            if len(self._rounds.values) > values_before or self._rounds.error is not None:
+                self._notify()
+        # Sending under the lock could deadlock, because the links hold their own lock when they call `deliver`.
+        for peer, announcement in outgoing:
+            if peer is None:  # It is for all ranks.
+                self.spread(CONTROL, msgspec.msgpack.encode(announcement))
+            else:
+                self._post(machines[peer], CONTROL, msgspec.msgpack.encode(announcement))
 
     # Exceptions -------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def sharing_exceptions(self, place: str, is_own_work: bool = False) -> Iterator[None]:
+        """Surround code after whose exception the script may go on only if all ranks have raised one there.
+
+        Args:
+            place: Names the code in errors.
+            is_own_work: Whether the other ranks compute something else meanwhile. The script then cannot go on.
+        """
         try:
             yield
         except Exception as error:
@@ -342,18 +458,26 @@ class LinkMesh(RankMesh):
             raise
 
     def on_exception(self, error: Exception, place: str, is_own_work: bool = False) -> None:
-        """See `sharing_exceptions`. It ends nothing yet, so that an uncaught exception is the run's own error."""
+        """Record an exception for `sharing_exceptions`, and describe it to the other machines.
+
+        This ends nothing yet, so that an uncaught exception is the run's own error.
+        """
         if not self.peers or self.first_failure.error is not None or self._is_closed:
             return
-        if not self._failed_places:
-            cause = error.what if isinstance(error, PacelineError) else str(error)
-            text = cause[:MAX_EXCEPTION_CHARACTERS].encode(errors="backslashreplace").decode()
-            description = f"machine {self._own_machine} raised {type(error).__name__} in {place}: {text}"
+        if not self._failed_places:  # `_meet_after_exceptions` expects one description from each machine.
+            description = self._describe_exception(error, place)
             with self._changed:
                 self._exceptions.append(description)
             for peer in self.peers:
                 self.post(peer, RAISED, msgspec.msgpack.encode(description))
+        # The places name the next barrier. With this machine's number in that name, no other machine can pass it.
         self._failed_places.append(f"{place} of machine {self._own_machine}" if is_own_work else place)
+
+    def _describe_exception(self, error: Exception, place: str) -> str:
+        cause = error.what if isinstance(error, PacelineError) else str(error)
+        # A message must be valid UTF-8, which a string with surrogates is not.
+        text = cause[:MAX_EXCEPTION_CHARACTERS].encode(errors="backslashreplace").decode()
+        return f"machine {self._own_machine} raised {type(error).__name__} in {place}: {text}"
 
     @property
     def is_between_passes(self) -> bool:
@@ -361,6 +485,7 @@ class LinkMesh(RankMesh):
         return not (self._failed_places or self.backlog.is_accumulating)
 
     def _meet_after_exceptions(self) -> None:
+        """Pass a barrier that is named after this machine's exceptions. Unless all have the same, they diverge."""
         name = f"an exception in {', '.join(self._failed_places)}"
         self._failed_places = []
         self._exchange(name, None, range(self.size))
@@ -369,6 +494,7 @@ class LinkMesh(RankMesh):
 
     def await_failure(self) -> NoReturn:
         """End with another machine's exception, which this one cannot raise. That machine's own report comes first."""
+        # No other machine enters a barrier of this name, so it ends only with an error.
         self.barrier(f"the end of machine {self._own_machine}, after another's exception")
         raise AssertionError("no other machine makes that call")
 
@@ -385,10 +511,12 @@ class LinkMesh(RankMesh):
     # Tensors ----------------------------------------------------------------------------------------------------------
 
     def send(self, raw: Tensor, peer: int) -> None:
-        self.post(peer, TENSORS, bytes(as_bytes(raw)), waits_for_room=True)
+        payload = bytes(as_bytes(raw))  # The links need a copy, because the caller may write to `raw` again.
+        self.post(peer, TENSORS, payload, waits_for_room=True)
 
     def receive(self, raw: Tensor, peer: int) -> None:
-        if len(payload := self.take(peer, TENSORS)) != raw.numel():
+        payload = self.take(peer, TENSORS)
+        if len(payload) != raw.numel():
             raise FrameError(f"rank {peer} sent {len(payload)} bytes where {raw.numel()} were expected", SAME_CALLS)
         raw.copy_(from_bytes(payload, torch.uint8, raw.shape))
 
