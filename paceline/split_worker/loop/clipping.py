@@ -1,11 +1,23 @@
-"""Clip a split model's gradients by one norm over all ranks."""
+"""Clip the gradients of a split model, whose parameters are spread over several ranks, by one norm over all of them.
+
+PyTorch's `clip_grad_norm_` would see only this rank's gradients. `train/patches/clipping.py` therefore redirects it and
+its relatives to a *clipper*, which `preparation.py` creates. The script makes these calls on all ranks, between
+`backward()` and `optimizer.step()`. A *shard* (`ParameterShard`) stands for one parameter. Every rank has the same list
+of shards, and holds all, some or none of the elements of each. A *worker* is one model replica with all of its ranks.
+
+- `ImmediateClipper` serves PyTorch's functions if the run has one worker, as is usual with `machines`. It changes
+  `.grad` at once.
+- `SplitClipper` serves them if there are several workers, and always serves `worker.clip_grad_norm_`. It records the
+  limit, which the step then applies to the workers' average gradient.
+- `SplitJointClip` is such a recorded limit for a norm that spans several optimizers.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from msgspec import Struct
@@ -26,86 +38,159 @@ from paceline.train.optim.joint_clipping import ClipTarget, JointClip
 
 
 class ClipReport(Struct, array_like=True):
-    """One rank's part of a clipping call. `is_listed` and `has_gradient` have a byte for each shard of the model."""
+    """What one rank tells the others about a clipping call.
+
+    Attributes:
+        is_listed: For each shard of the model, a byte that says whether this rank's script has passed it to the call.
+        has_gradient: For each shard, a byte that says whether this rank holds a gradient of it.
+        norms: The norms of the listed gradients that this rank counts. Of replicas, only one rank counts each.
+    """
 
     is_listed: bytes
     has_gradient: bytes
     norms: list[float]
 
 
+class _Selection(NamedTuple):
+    """The shards that any rank has passed to a clipping call, and their norm if the ranks' reports suffice for it."""
+
+    shards: list[ParameterShard]
+    norm: float | None
+
+
+class _ReplicaNorm(Struct, array_like=True):
+    """The last machine's norm, or None if its call leaves out a gradient. `is_double` selects the dtype of the norm."""
+
+    value: float | None
+    is_double: bool
+
+
 class SplitJointClip(JointClip):
-    """Clips by the norm of this worker's gradients over several optimizers, once their accumulation is complete."""
+    """A recorded limit on a norm over several optimizers, or over parameters that no optimizer trains.
+
+    The `step()` of the first of those optimizers calls `gather`, and afterwards the base class's `finish`, which scales
+    the remaining gradients. The norm is that of this worker's own gradients, so no gradient is sent along.
+
+    Args:
+        windows: The accumulation windows of the optimizers whose gradients count. Each optimizer has one.
+        untrained: The other parameters whose gradients count, by name.
+        split: The model.
+    """
 
     def __init__(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor], split: SplitModel) -> None:
         super().__init__(windows, untrained)
-        self._split, self._untrained_names = split, set(untrained)
+        self._split = split
+        self._untrained_names = set(untrained)
+        """The same on all ranks. The base class's `_untrained` has only the gradients that this rank holds."""
 
     def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
+        """Return whether the norm is measured over exactly these gradients."""
         return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
 
     @torch.no_grad()
     def gather(
         self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
     ) -> dict[str, Tensor] | None:
+        """Measure the norm over all ranks, and clip the gradients of `first`, the optimizer that is about to step."""
+        split = self._split
         own = {name: parameter.grad for name, parameter in first.parameters.items() if parameter.grad is not None}
         gradients = own | self._others(first, weight)
-        counted = [to_local(gradients[s.name]) for s in self._split.shards if s.is_primary and s.name in gradients]
-        norms = self._split.mesh.all_gather("clipping", math.hypot(*(float(each.norm()) for each in counted)))
-        self._own_norm = math.hypot(*norms)
-        self.limits = {t: limit for t, limit in self.limits.items() if t in self.windows or t in self._untrained}
-        _scale(self._split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
+
+        # Elements that several ranks hold count only on the first of those, their primary.
+        counted = [shard for shard in split.shards if shard.is_primary and shard.name in gradients]
+        rank_norm = math.hypot(*(float(to_local(gradients[shard.name]).norm()) for shard in counted))
+        self._own_norm = math.hypot(*split.mesh.all_gather("clipping", rank_norm))
+
+        # `finish` scales every target that has a limit, and this rank may lack an untrained parameter's gradient.
+        self.limits = {
+            target: limit
+            for target, limit in self.limits.items()
+            if target in self.windows or target in self._untrained
+        }
+        _scale(split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
         return {}
 
 
 class SplitClipper(Clipper):
-    """Records limits for the averaged gradient, like its base class. Each call is a collective of all ranks."""
+    """Records limits for the averaged gradient, like its base class, but measures and scales across the ranks.
+
+    All ranks must make each call, because it is a collective. The parameters that the ranks pass may differ, and the
+    call then covers those that any rank has passed.
+
+    Args:
+        windows: The accumulation window of each optimizer, in which the limits are recorded.
+        job: The run's settings.
+        split: The model.
+    """
 
     def __init__(self, windows: Sequence[Window], job: Job, split: SplitModel) -> None:
-        super().__init__(windows, job.accumulate > 1)
+        super().__init__(windows, accumulates=job.accumulate > 1)
         self._split = split
         self._is_averaged = job.max_workers > 1 and not job.uses_local_steps
-        self._with_gradients: set[int] = set()
+        """Whether a step uses the average gradient of several workers."""
+        self._ids_with_gradient: set[int] = set()
+        """The ids of the parameters that had a gradient on any rank at the latest `_select`."""
 
     @using_shards()
     def watch(self, model: nn.Module, is_independent: bool) -> None:
+        """Learn the names of the shards' parameters. Outside `using_shards`, the model would list their stand-ins."""
         super().watch(model, is_independent)
 
+    # The script's calls -----------------------------------------------------------------------------------------------
+
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
+        """Serve `clip_grad_norm_`. A script may go on after an exception here only if all ranks have raised one."""
         with self._split.mesh.sharing_exceptions("clipping"):
-            return super().by_norm(self._parameters(parameters), max_norm, norm_type)
+            return super().by_norm(self._selected_parameters(parameters), max_norm, norm_type)
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
+        """Serve `clip_grad_value_`."""
         with self._split.mesh.sharing_exceptions("clipping"):
-            super().by_value(self._parameters(parameters), clip_value)
+            super().by_value(self._selected_parameters(parameters), clip_value)
 
     def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
+        """Serve `clip_grads_with_norm_`."""
         with self._split.mesh.sharing_exceptions("clipping"):
-            super().by_given_norm(self._parameters(parameters), max_norm, self._common(total_norm))
+            super().by_given_norm(self._selected_parameters(parameters), max_norm, self._agree_on_norm(total_norm))
 
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
     ) -> Tensor:
+        """Return the norm of these parameters' gradients over all ranks. It is the same number on each."""
         _, norm = self._shards_and_norm(parameters, norm_type)
         if must_be_finite and not norm.isfinite():
             raise RuntimeError(f"the gradient norm is {float(norm)}, and error_if_nonfinite is set")
         return norm.to(self._split.mesh.device)
 
     def split_parameters_of(self, gradients: Sequence[Tensor | None]) -> list[Tensor] | None:
+        """Find the parameters behind the arguments of `get_total_norm`, so that `measure` can serve that call.
+
+        Returns:
+            None unless every tensor is the current `.grad` of a different parameter of a split model.
+        """
         current = [each for each in gradients if isinstance(each, WholeGradient) and each.binding.gradient is each]
         shards = {each.binding.shard for each in current}
-        return [shard.parameter for shard in shards] if 0 < len(shards) == len(gradients) else None
+        if not shards or len(shards) != len(gradients):
+            return None
+        return [shard.parameter for shard in shards]
+
+    # The operations that the base class uses --------------------------------------------------------------------------
 
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
-        _scale(self._shards(parameters), max_norm, norm)
+        """Clip this rank's gradients now, by the `norm` over all ranks."""
+        _scale(self._select(parameters).shards, max_norm, norm)
 
     def clamp(self, parameters: list[Tensor], clip_value: float) -> None:
-        clip_(local_gradients(self._shards(parameters)).values(), max_value=clip_value)
+        """Clamp this rank's gradients now."""
+        gradients = local_gradients(self._select(parameters).shards)
+        clip_(gradients.values(), max_value=clip_value)
 
     def has_gradient(self, parameter: Tensor) -> bool:
-        return id(parameter) in self._with_gradients
+        """Return whether any rank holds a gradient of it, so that the base class decides alike on all ranks."""
+        return id(parameter) in self._ids_with_gradient
 
     def _make_joint(self, windows: Sequence[Window], untrained: Mapping[str, Tensor]) -> JointClip:
-        if self._is_averaged:
+        if self._is_averaged:  # `SplitJointClip` measures one worker's gradients, and not the average.
             span = f"{next(iter(untrained))}, which no optimizer trains" if untrained else f"{len(windows)} optimizers"
             raise ModelError(
                 f"several split workers cannot clip by a norm that includes {span}",
@@ -113,59 +198,77 @@ class SplitClipper(Clipper):
             )
         return SplitJointClip(windows, untrained, self._split)
 
-    def _parameters(self, parameters: Any) -> list[Tensor]:
-        return [shard.parameter for shard in self._shards(parameters)]
+    # Agreeing with the other ranks ------------------------------------------------------------------------------------
 
-    def _shards(self, parameters: Any) -> list[ParameterShard]:
-        return self._pool(parameters, None)[0]
+    def _select(self, parameters: Any, norm_type: float | None = None) -> _Selection:
+        """Complete the gradients, and find the shards that any rank has listed. This is a collective.
+
+        The ranks' lists can differ, because a filter such as `p.grad is not None` depends on what a rank holds. With a
+        `norm_type`, the same message carries the norms, which usually saves a second collective.
+        """
+        self._split.finish_gradients()
+        shards = self._split.shards
+        listed_here = set(self._listed_shards(parameters))
+        gradients = local_gradients(shards)
+        norms: list[float] = []
+        if norm_type is not None:
+            norms = self._split.local_norms([shard for shard in shards if shard in listed_here], norm_type)
+        own = ClipReport(
+            is_listed=bytes([shard in listed_here for shard in shards]),
+            has_gradient=bytes([shard in gradients for shard in shards]),
+            norms=norms,
+        )
+        reports: list[ClipReport] = self._split.mesh.all_gather("clipping", own, ClipReport)
+
+        self._ids_with_gradient = {
+            id(shard.parameter) for report in reports for shard in compress(shards, report.has_gradient)
+        }
+        selected = {shard for report in reports for shard in compress(shards, report.is_listed)}
+        norm = None
+        if norm_type is not None and all(self._has_all_norms(report, selected) for report in reports):
+            norm = total_norm([report.norms for report in reports], norm_type)
+        return _Selection(shards=[shard for shard in shards if shard in selected], norm=norm)
+
+    def _has_all_norms(self, report: ClipReport, selected: set[ParameterShard]) -> bool:
+        """Return whether a rank has itself listed, and so measured, every selected gradient that it holds."""
+        shards = self._split.shards
+        held = selected.intersection(compress(shards, report.has_gradient))
+        return held.issubset(compress(shards, report.is_listed))
+
+    def _selected_parameters(self, parameters: Any) -> list[Tensor]:
+        return [shard.parameter for shard in self._select(parameters).shards]
 
     def _listed_shards(self, parameters: Any) -> list[ParameterShard]:
         """Return the shards that this rank has listed. Raises ModelError for other tensors that have a gradient."""
         given = listed(parameters)
         known = self._split.shards_of(given)
-        if len(known) < len(given) and any(not self._split.shards_of([p]) and p.grad is not None for p in given):
-            what = "clipping a split model together with parameters that prepare() was not given"
-            raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
+        if len(known) < len(given):
+            unknown = [parameter for parameter in given if not self._split.shards_of([parameter])]
+            if any(parameter.grad is not None for parameter in unknown):
+                what = "clipping a split model together with parameters that prepare() was not given"
+                raise ModelError(what, "pass their module to prepare() too, or clip them in a separate call")
         return known
-
-    def _pool(self, parameters: Any, norm_type: float | None) -> tuple[list[ParameterShard], float | None]:
-        """Return the shards that any rank has listed. A filter such as `p.grad is not None` differs between stages.
-
-        With a `norm_type`, the same message carries their norm, unless a rank has left out a gradient that it holds.
-        """
-        self._split.finish_gradients()
-        shards = self._split.shards
-        chosen = set(self._listed_shards(parameters))
-        gradients = local_gradients(shards)
-        own = ClipReport(
-            is_listed=bytes([shard in chosen for shard in shards]),
-            has_gradient=bytes([shard in gradients for shard in shards]),
-            norms=[] if norm_type is None else self._split.local_norms([s for s in shards if s in chosen], norm_type),
-        )
-        reports: list[ClipReport] = self._split.mesh.all_gather("clipping", own, ClipReport)
-        self._with_gradients = {id(s.parameter) for each in reports for s in compress(shards, each.has_gradient)}
-        chosen = {shard for each in reports for shard in compress(shards, each.is_listed)}
-        is_complete = all(
-            chosen.intersection(compress(shards, each.has_gradient)).issubset(compress(shards, each.is_listed))
-            for each in reports
-        )
-        norm = None
-        if is_complete and norm_type is not None:
-            norm = total_norm([each.norms for each in reports], norm_type)
-        return [shard for shard in shards if shard in chosen], norm
 
     def _shards_and_norm(self, parameters: Any, norm_type: float) -> tuple[list[ParameterShard], Tensor]:
         """Return the shards that any rank has listed, and their norm on the CPU."""
-        shards, norm = self._pool(parameters, float(norm_type))
-        if norm is None:
+        shards, norm = self._select(parameters, float(norm_type))
+        if norm is None:  # Some rank holds a gradient that only other ranks have listed.
             norm = self._split.gradient_norm(shards, float(norm_type))
         return shards, _norm_tensor(norm, _has_doubles(shards))
 
-    def _common(self, norm: Tensor) -> Tensor:
-        """Return a norm that the script has measured. Raises ModelError if the ranks differ beyond rounding."""
-        norms = self._split.mesh.all_gather("clip_grads_with_norm_()", float(norm))
-        rounding = max(1e-3, 2 * torch.finfo(norm.dtype).eps) if self._split.mesh.spans_hosts else 1e-6
-        if not (all(map(math.isnan, norms)) or all(math.isclose(each, norms[0], rel_tol=rounding) for each in norms)):
+    def _agree_on_norm(self, norm: Tensor) -> Tensor:
+        """Return rank 0's value of a norm that the script has measured itself, so that all ranks scale alike.
+
+        Raises:
+            ModelError: The ranks' values differ by more than rounding.
+        """
+        mesh = self._split.mesh
+        norms = mesh.all_gather("clip_grads_with_norm_()", float(norm))
+        # Ranks on several hosts may have unlike devices, which round differently.
+        rounding = max(1e-3, 2 * torch.finfo(norm.dtype).eps) if mesh.spans_hosts else 1e-6
+        are_all_nan = all(map(math.isnan, norms))
+        are_close = all(math.isclose(each, norms[0], rel_tol=rounding) for each in norms)
+        if not (are_all_nan or are_close):
             raise ModelError(
                 f"clip_grads_with_norm_() got another total_norm on each rank: {', '.join(f'{n:g}' for n in norms)}",
                 "call clip_grad_norm_(), which measures the whole model; with max_norm=math.inf it only measures",
@@ -174,73 +277,92 @@ class SplitClipper(Clipper):
 
 
 class ImmediateClipper(SplitClipper):
-    """Serves PyTorch's functions in a run of one worker, which has no average to wait for."""
+    """Clips `.grad` at once, as PyTorch does. That suits a run of one worker, which has no average to wait for."""
 
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
-        parameters = listed(parameters)
-        norm = self._clip_replicas(parameters, float(max_norm), float(norm_type))
+        """Serve `clip_grad_norm_`."""
+        parameters = listed(parameters)  # An iterator could not be read twice.
+        norm = self._clip_replicas(parameters, max_norm=float(max_norm), norm_type=float(norm_type))
         if norm is None:
             shards, norm = self._shards_and_norm(parameters, norm_type)
             _scale(shards, max_norm, norm)
         return norm.to(self._split.mesh.device)
 
+    def by_value(self, parameters: Any, clip_value: float) -> None:
+        """Serve `clip_grad_value_`."""
+        self.clamp(parameters, clip_value)
+
+    def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
+        """Serve `clip_grads_with_norm_`."""
+        self.scale(parameters, max_norm, self._agree_on_norm(total_norm))
+
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
     ) -> Tensor:
+        """Return the norm of these parameters' gradients over all ranks. It is the same number on each."""
         parameters = listed(parameters)
-        norm = None if must_be_finite else self._clip_replicas(parameters, None, float(norm_type))
-        if norm is None:
-            return super().measure(parameters, norm_type, must_be_finite)
-        return norm.to(self._split.mesh.device)
+        if not must_be_finite:
+            norm = self._clip_replicas(parameters, max_norm=None, norm_type=float(norm_type))
+            if norm is not None:
+                return norm.to(self._split.mesh.device)
+        return super().measure(parameters, norm_type, must_be_finite)
 
     def _clip_replicas(self, parameters: list[Tensor], max_norm: float | None, norm_type: float) -> Tensor | None:
         """Clip without a round trip, if every machine holds all weights and the call covers all gradients.
 
-        Devices may round a norm differently, so all machines use that of the last one. Because it waits for nobody,
-        its report of the step follows at once. The leader must wait for that report anyway.
+        Each machine could then measure the norm alone. But devices may round it differently, and the replicas would
+        drift apart, so all machines use the norm of the last one. That machine waits for nobody, so its report of the
+        step follows at once. Rank 0 must wait for that report anyway.
+
+        Args:
+            max_norm: The limit, or None to measure only.
 
         Returns:
-            The norm on the CPU, or None on all machines if they have done nothing.
+            The norm on the CPU. If this shortcut does not apply, all machines return None and have clipped nothing.
         """
         split = self._split
         mesh = split.mesh
-        if not isinstance(mesh, LinkMesh):
+        if not isinstance(mesh, LinkMesh):  # The ranks are not joined machines.
             return None
         split.finish_gradients()
-        if {len(shard.holders) for shard in split.shards} != {mesh.size}:
+        is_replicated = {len(shard.holders) for shard in split.shards} == {mesh.size}
+        if not is_replicated:
             return None
-        chosen = set(self._listed_shards(parameters))
+
+        listed_here = set(self._listed_shards(parameters))
         by_shard = local_gradients(split.shards)
         gradients = list(by_shard.values())
-        own_norm = total_norm([norms_of(gradients, norm_type)], norm_type) if chosen.issuperset(by_shard) else None
-        number, is_double = mesh.broadcast([own_norm, _has_doubles(chosen)], mesh.size - 1, name="clipping")
-        if number is None:
+        own_norm = None
+        if listed_here.issuperset(by_shard):
+            own_norm = total_norm([norms_of(gradients, norm_type)], norm_type)
+
+        # The last machine's list decides for all. If it covers all gradients, so does the union of all lists.
+        own = _ReplicaNorm(value=own_norm, is_double=_has_doubles(listed_here))
+        shared: _ReplicaNorm = mesh.broadcast(own, source=mesh.size - 1, name="clipping", kind=_ReplicaNorm)
+        if shared.value is None:
             return None
-        norm = _norm_tensor(number, is_double)
+        norm = _norm_tensor(shared.value, shared.is_double)
         clip_(gradients, norm, max_norm, if_nan=math.nan)
 
-        # Each machine's own norm proves its gradients finite, and a factor between 0 and 1 leaves them so.
-        is_finite = own_norm is not None and norm_type > 0 and math.isfinite(own_norm + float(norm))
-        if is_finite and (max_norm is None or max_norm >= 0):
+        # The step checks that the gradients are finite, and need not read them again if that is known. This machine's
+        # own norm proves that they were finite, and a factor between 0 and 1 has left them so.
+        were_finite = own_norm is not None and norm_type > 0 and math.isfinite(own_norm + float(norm))
+        has_safe_factor = max_norm is None or max_norm >= 0
+        if were_finite and has_safe_factor:
             split.finite_gradients.remember(gradients)
         return norm
 
-    def by_value(self, parameters: Any, clip_value: float) -> None:
-        self.clamp(parameters, clip_value)
-
-    def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
-        self.scale(parameters, max_norm, self._common(total_norm))
-
 
 def _scale(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:
-    # PyTorch also spreads a NaN to all gradients.
+    """Clip this rank's gradients of these shards. As in PyTorch, a norm that is NaN spreads to all of them."""
     clip_(local_gradients(shards).values(), norm, float(max_norm), if_nan=math.nan)
 
 
 def _has_doubles(shards: Iterable[ParameterShard]) -> bool:
+    """Return whether any of these parameters has double precision, which their norm then has too."""
     return bool({shard.dtype for shard in shards} & {torch.float64, torch.complex128})
 
 
 def _norm_tensor(norm: float, is_double: bool) -> Tensor:
-    """The norm stays on the CPU, so that computing the clipping factor does not wait for the device."""
+    """Return the norm as a tensor on the CPU, so that computing the clipping factor does not wait for the device."""
     return torch.tensor(norm, dtype=torch.float64 if is_double else torch.float32, device="cpu")
