@@ -1,4 +1,14 @@
-"""The worker's side of `machines`: report each step to the coordinator, and let every machine step what it holds."""
+"""The worker's side of `machines`: report each step to the coordinator, and let every machine step what it holds.
+
+Here, several machines form the run's only worker, and hold its weights and optimizer state themselves. By the time of
+`optimizer.step()`, they have summed their gradients, so no gradient is left to exchange. The *coordinator*, in the
+run's server, only counts the steps and schedules checkpoints. Only rank 0, the *leader*, talks to it. It answers each
+report with a `Release` message, the *receipt*.
+
+`SplitExchange` in `worker.py` creates a `MachinesExchange` on every machine, but calls it only on the leader:
+`resume_from` if the run resumes, `join` in `prepare()`, and then `contribute` in each `optimizer.step()`. Meanwhile,
+the other machines run the functions that the leader names through `Commands`.
+"""
 
 from __future__ import annotations
 
@@ -25,40 +35,74 @@ from paceline.split_worker.exchange.whole_model import WholeModel
 
 
 class MachinesExchange(Exchange):
-    """All machines construct it. The leader calls it once the gradients are final, and followers serve its commands."""
+    """Reports the steps of a worker that consists of machines, and saves and restores its checkpoints.
 
-    optimizer_home: OptimizerHome = "replicated"
-    is_replaceable = False
+    Args:
+        job: The run's settings.
+        client: The leader's connection to the coordinator.
+        meter: Records how the time of a step is spent.
+        whole: The model's tensors on all ranks. Its `shards` are those of this rank.
+        commands: Lets the leader run a function on all machines.
+
+    Attributes:
+        steps: The step count of each optimizer, which the caller increments.
+        files: Writes and reads each machine's part of a checkpoint, its *stage file*.
+    """
+
+    optimizer_home: OptimizerHome = "replicated"  # The optimizers step on the machines, and not on a server.
+    is_replaceable = False  # No server has the weights, so a replacement can continue only from a checkpoint.
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
-        self.spec, self.steps = whole.spec, [0] * len(whole.spec.optimizers)
-        self._client, self._meter, self._shards = client, meter, whole.shards
+        self.spec = whole.spec
+        self.steps = [0] * len(whole.spec.optimizers)
+        self._client = client
+        self._meter = meter
+        self._shards = whole.shards
         self.files = StageFiles(job, client, whole, commands)
         self._step_all = commands.register_one_way("step", whole.shards.step)
-        every_updates, _, is_replicated = job.saves
-        self._reports = StepReports(client.protocol, client.is_tunnelled, 1 if is_replicated else every_updates)
+        """Runs `RankShards.step` on all machines without waiting for them. It returns a list of the leader's result."""
         self._saved: SavedModel | None = None
+        """The checkpoint that is being resumed, until `finish_replay`."""
         self._has_joined = False
-        client.protocol.is_remote = client.outbox.may_hold = client.is_tunnelled
+
+        # A leader that has joined the run reaches the coordinator through a tunnel in the machines' links. It hides
+        # that latency: it steps before the receipt has come, prefetches batches, and may send several reports at once.
+        runs_ahead = client.is_tunnelled
+        every_updates, _, saves_each_update = job.saves
+        saves_every = 1 if saves_each_update else every_updates
+        self._reports = StepReports(client.protocol, runs_ahead=runs_ahead, saves_every=saves_every)
+        client.protocol.is_remote = runs_ahead
+        client.outbox.may_hold = runs_ahead
+        # A receipt may thus arrive while the leader waits for another message.
         client.request_handlers[m.Release] = self._reports.on_release
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        index, weight = contribution.part, contribution.weight
+        """Report the step, and let all machines make it. A contribution without weight changes no parameter."""
+        optimizer_index = contribution.part
         self._meter.sent()
         sent_s = time.perf_counter()
-        self._client.run(
-            self._reports.report(index, self.steps[index], weight, contribution.grants, contribution.examples)
+        report = self._reports.report(
+            optimizer_index,
+            step=self.steps[optimizer_index],
+            weight=contribution.weight,
+            grants=contribution.grants,
+            examples=contribution.examples,
         )
+        self._client.run(report)  # It waits for the receipt only where `StepReports` needs it, as at a checkpoint.
         self._meter.released()
-        self._client.sent_s = sent_s
-        norm = self._step_all(index, contribution.max_norm, contribution.max_value)[0] if weight else None
-        return StepResult(self._reports.is_stopped, discarded=not weight, norm=norm)
+        self._client.sent_s = sent_s  # The step's log counts the time after this as waiting, and not as sending.
+
+        if not contribution.weight:
+            return StepResult(stop=self._reports.is_stopped, discarded=True)
+        norm = self._step_all(optimizer_index, contribution.max_norm, contribution.max_value)[0]
+        return StepResult(stop=self._reports.is_stopped, norm=norm)
 
     # Lifecycle --------------------------------------------------------------------------------------------------------
 
     def join(
         self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
     ) -> JoinResult:
+        """Load the resumed checkpoint, if any, and register with the coordinator. No weights come from the run."""
         self._register = m.Register(self.spec, data, host=transport.host(), reports_steps=True)
         if self._saved is not None:
             self.files.restore(self._saved)
@@ -67,9 +111,11 @@ class MachinesExchange(Exchange):
         return result
 
     def rejoin(self) -> JoinResult | None:
+        """Register again after a timeout. Return None if `join` has not finished yet."""
         return self._enter() if self._has_joined else None
 
     def _enter(self) -> JoinResult:
+        """Send the registration, and wait for the `Release` that admits this worker."""
         self._client.send(self.files.archive.with_digests(self._register))
         release: m.Release = self._client.wait_for(m.Release, others=True)
         self._reports.on_release(release)
@@ -79,9 +125,11 @@ class MachinesExchange(Exchange):
 
     @property
     def version(self) -> int:
+        """The number of updates of all optimizers, including those without a receipt yet."""
         return sum(self._reports.versions)
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
+        """Return the state of the tensors that this rank holds."""
         return self._shards.optimizers[optimizer_index].state
 
     def refresh(self, now: m.WeightsSent | None = None) -> None:
@@ -90,16 +138,20 @@ class MachinesExchange(Exchange):
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     def save_stages(self, number: int) -> m.CheckpointSaved:
-        self._reports.has_captured = True
+        """Let each machine write its part of checkpoint `number` to its own disk."""
+        self._reports.has_captured = True  # The next step must wait for its receipt, because the run may end here.
         return self.files.save(number)
 
     def snapshot(self) -> tuple[ModelWriter, float]:
+        """Return a writer of the model. The 0 says that there are no edits that other workers have yet to see."""
         return self.files.snapshot(), 0.0
 
     def resume_from(self, model: Sequence[Path]) -> None:
+        """Open the model files of a checkpoint, which `join` and `finish_replay` then load."""
         self._saved = self.files.open(model)
 
     def finish_replay(self) -> None:
+        """Load the checkpoint again once the script has reached its position, which undoes the script's edits."""
         if self._saved is not None:
             self.files.restore(self._saved)
             self._saved = None

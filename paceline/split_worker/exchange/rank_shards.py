@@ -1,4 +1,16 @@
-"""One rank's share of a split model as an ordinary model, with optimizers that step it."""
+"""One rank's share of a split model as an ordinary model, with optimizers that step it.
+
+A split model's parameters are spread over the ranks of a worker. A *shard* (`ParameterShard`) stands for one parameter.
+Every rank has the same list of shards, and holds all, some or none of the elements of each. An `index` in this module
+is a position in that list. Each parameter exists as up to three objects, which share their memory:
+
+- `shard.handle` is what the script and its optimizers hold.
+- `shard.parameter` is what the model computes with. It has the gradient, and may be a DTensor.
+- `RankShards.parameters[index]` is a plain tensor of this rank's elements. A copy of the script's optimizer steps it.
+
+`SplitExchange` in `worker.py` creates one `RankShards` in `prepare()`. In each `optimizer.step()`, every rank calls
+`refresh`, `check_identity` and `first_nonfinite`, and then `step` inside `with_gradients`.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +39,7 @@ from paceline.parallel.shards import ParameterShard, TensorShard, local_gradient
 from paceline.parallel.split_model import SplitModel, total_norm
 from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
 
+# Each step reads these for every tensor, and `map` with an `attrgetter` does so without a Python call.
 _flags_of = attrgetter("parameter.dtype", "parameter.requires_grad")
 _regions_of = attrgetter("regions")
 
@@ -36,57 +49,89 @@ class RankShards:
 
     Stepping these avoids DTensor's dispatch, allows fused kernels, and lets code for unsplit models run unchanged.
 
+    Args:
+        split: The split model, with the script's optimizers. Those that are copied lose their state to the copies.
+        custom: By optimizer index, the optimizers that cannot be copied, and so step as the script's own objects.
+
     Attributes:
-        optimizers: Copies of the script's optimizers over `parameters`. They own the optimizer state.
-        custom: By index, the optimizers that step as the script's own objects. `optimizers` has those objects.
-        placement: The parameter shards at the last `refresh`. Pipeline balancing may have moved some since.
+        parameters: The plain tensor of each shard.
+        optimizers: Copies of the script's optimizers over `parameters`, which own the optimizer state. For a custom
+            optimizer, this list has the script's object.
+        replica: Presents `parameters` and the buffers to the code that handles an unsplit model.
+        placement: Copies of the shards as of the last `refresh`. Tensors may have moved between the ranks since.
     """
 
+    replica: Replica
+    placement: list[ParameterShard]
+    _regions: list[object]
+    """Which elements of each parameter and buffer every rank held when `replica` was built."""
+
     def __init__(self, split: SplitModel, custom: Mapping[int, CustomOptimizer] | None = None) -> None:
-        self.split, self.mesh, self.custom = split, split.mesh, custom or {}
+        self.split = split
+        self.mesh = split.mesh
+        self.custom = custom or {}
         self.parameters = [nn.Parameter(self._local(shard).data, requires_grad=False) for shard in split.shards]
         replacements = {id(shard.handle): own for shard, own in zip(split.shards, self.parameters, strict=True)}
         self.optimizers = [
-            optimizer if index in self.custom else copy_optimizer(optimizer, replacements)
-            for index, optimizer in enumerate(split.optimizers)
+            optimizer if optimizer_index in self.custom else copy_optimizer(optimizer, replacements)
+            for optimizer_index, optimizer in enumerate(split.optimizers)
         ]
+        self._take_over_state()
+        self._trained = self._find_trained()
+        """For each optimizer, the shards that it trains, with their indices."""
+
         self._module = nn.Module()
-        for index, (shard, own) in enumerate(zip(split.shards, self.parameters, strict=True)):
+        """Has the plain tensors under their names in the script's model. It never computes anything."""
+        for shard, own in zip(split.shards, self.parameters, strict=True):
             parent, attribute = parent_module(self._module, shard.name)
             parent.register_parameter(attribute, own)
-            if self._custom_of(index) is None:
-                state = split.optimizers[split.spec.tensors[index].optimizer_index].state.get(shard.handle, {})
-                self.set_state(index, {key: to_local(v) if isinstance(v, Tensor) else v for key, v in state.items()})
-        for index, optimizer in enumerate(split.optimizers):
-            if index not in self.custom:
-                optimizer.state = defaultdict(dict)
         self._buffer_owners = [parent_module(self._module, buffer.name) for buffer in split.buffers]
+
         self._aliases = [self._watch(shard.parameter) for shard in split.shards]
         self._stamps = self._read_stamps(range(len(self.parameters)))
+        """Each parameter's write stamp when it was last followed. A different one means that the script has written."""
         self._flags: list[tuple[torch.dtype, bool]] = []
+        """Each parameter's dtype and `requires_grad` at the last `refresh`."""
         self._is_identity_checked = False
-        self._trained: list[dict[ParameterShard, int]] = [{} for _ in self.optimizers]
-        """The shards that each optimizer trains, with their indices."""
-        for index, (shard, tensor) in enumerate(zip(split.shards, split.spec.tensors, strict=True)):
-            if tensor.group != FROZEN:
-                self._trained[tensor.optimizer_index][shard] = index
         self._follow_script()
-        self._describe()
+        self._build_replica()
         if split.shared is not None:
             split.shared.moves.on_released = self._free_emptied
+
+    def _take_over_state(self) -> None:
+        """Move any state that the script's optimizers already have to their copies."""
+        split = self.split
+        for index, shard in enumerate(split.shards):
+            if self._custom_of(index) is None:
+                optimizer = split.optimizers[split.spec.tensors[index].optimizer_index]
+                state = optimizer.state.get(shard.handle, {})
+                local = {key: to_local(value) if isinstance(value, Tensor) else value for key, value in state.items()}
+                self.set_state(index, local)
+        for optimizer_index, optimizer in enumerate(split.optimizers):
+            if optimizer_index not in self.custom:
+                optimizer.state = defaultdict(dict)
+
+    def _find_trained(self) -> list[dict[ParameterShard, int]]:
+        trained: list[dict[ParameterShard, int]] = [{} for _ in self.optimizers]
+        for index, (shard, tensor) in enumerate(zip(self.split.shards, self.split.spec.tensors, strict=True)):
+            if tensor.group != FROZEN:
+                trained[tensor.optimizer_index][shard] = index
+        return trained
 
     # Following the script's objects -----------------------------------------------------------------------------------
 
     def refresh(self) -> bool:
         """Take over the script's changes, and return whether tensors have moved between ranks."""
         self._follow_script()
-        if has_moved := self._read_regions() != self._regions:
-            self._describe()
+        has_moved = self._read_regions() != self._regions
+        if has_moved:
+            self._build_replica()
         return has_moved
 
     def check_identity(self) -> None:
-        """Raise ModelError if the last `refresh` has found a parameter thawed, moved or resized."""
-        if not self._is_identity_checked:  # The script cannot reach the replica's modules, so only that changes them.
+        """Raise ModelError if the last `refresh` has found a parameter unfrozen, moved to another device or resized."""
+        # The script cannot reach the replica's modules, so the result changes only if `refresh` has changed them.
+        if not self._is_identity_checked:
             self.replica.check_identity()
             self._is_identity_checked = True
 
@@ -94,13 +139,18 @@ class RankShards:
         return list(map(_regions_of, [*self.split.shards, *self.split.buffers]))
 
     def _free_emptied(self) -> None:
-        """Let go of the weights that are leaving this rank, because their successors arrive before `refresh`."""
+        """Let go of the weights that are leaving this rank, whose plain tensors and aliases would keep their memory.
+
+        This cannot wait for `refresh`, because the weights that take their place arrive before it.
+        """
         for index, (shard, own) in enumerate(zip(self.split.shards, self.parameters, strict=True)):
             if own.numel() and not shard.parameter.numel():
-                own.data, self._stamps[index] = own.new_empty(0), ()
+                own.data = own.new_empty(0)
+                self._stamps[index] = ()
                 self._aliases[index] = self._watch(shard.parameter)
 
     def _follow_script(self) -> None:
+        """Bring the plain tensors and the optimizers' copies up to date with the script's objects."""
         copy_hyperparameters(self.split.optimizers, self.optimizers)
         self._follow_flags()
         self._follow_writes()
@@ -126,15 +176,18 @@ class RankShards:
         for index, stamp in enumerate(self._read_stamps(range(len(self.parameters)))):
             if stamp == self._stamps[index]:
                 continue
-            if stamp[:1] != self._stamps[index][:1]:
+            has_new_address = stamp[:1] != self._stamps[index][:1]  # A slice, because a stamp may be empty.
+            if has_new_address:
                 shard = self.split.shards[index]
                 self.parameters[index].data = self._local(shard)
                 self._aliases[index] = self._watch(shard.parameter)
                 self._is_identity_checked = False
+            # `replica` finds edits by the plain tensor's version counter, which the script's write has not raised.
             torch.autograd.graph.increment_version(self.parameters[index])
-            (self._stamps[index],) = self._read_stamps([index])
+            self._stamps[index] = self._read_stamps([index])[0]
 
-    def _describe(self) -> None:
+    def _build_replica(self) -> None:
+        """Record where the tensors are, and describe this rank's elements as a model with the local shapes."""
         split = self.split
         self.placement = [copy.copy(shard) for shard in split.shards]
         self._regions = self._read_regions()
@@ -145,15 +198,21 @@ class RankShards:
         self.replica = Replica(self._module, lay_out(spec, 1), spec)
 
     def _local(self, shard: TensorShard) -> Tensor:
+        """Return this rank's elements of a tensor, which may be none."""
         return shard.value if shard.is_held else torch.empty(0, dtype=shard.dtype, device=self.mesh.device)
 
     @staticmethod
     def _watch(parameter: Tensor) -> dirty_tracking.Alias:
-        alias = dirty_tracking.aliases[id(parameter)] = dirty_tracking.Alias(parameter)
+        """Return a new alias, which counts the writes through `parameter.data` that `_version` misses.
+
+        The caller must keep it, because the registry holds it only weakly.
+        """
+        alias = dirty_tracking.Alias(parameter)
+        dirty_tracking.aliases[id(parameter)] = alias
         return alias
 
     def _read_stamps(self, indices: Iterable[int]) -> list[dirty_tracking.WriteStamp]:
-        """Return the address and the write counters of these parameters, or `()` for one that this rank lacks."""
+        """Return each parameter's stamp: its address and then its write counters, or `()` if this rank lacks it."""
         shards = self.split.shards
         stamps: list[dirty_tracking.WriteStamp] = []
         with torch._C.DisableTorchFunctionSubclass():
@@ -171,12 +230,15 @@ class RankShards:
     def write_stamps(self) -> list[dirty_tracking.WriteStamp]:
         """Return values that change whenever a parameter is written to, also through a NumPy view."""
         for alias in self._aliases:
-            if alias.exposed_hash is not None:
+            if alias.exposed_hash is not None:  # A NumPy view raises no counter, so the values are hashed.
                 alias.check_exposed()
         return self._read_stamps(range(len(self.parameters)))
 
     def mark_written(self, indices: Sequence[int]) -> None:
-        """Record that paceline has changed these parameters. Autograd must notice that, but it is not an edit."""
+        """Record that paceline has changed these parameters through their plain tensors.
+
+        Autograd must notice that, as after any in-place operation. `refresh` must not take it for the script's edit.
+        """
         torch.autograd.graph.increment_version([self.split.shards[index].parameter for index in indices])
         for index, stamp in zip(indices, self._read_stamps(indices), strict=True):
             self._stamps[index] = stamp
@@ -188,19 +250,28 @@ class RankShards:
         return list(self._trained[optimizer_index].values())
 
     def _custom_of(self, index: int) -> CustomOptimizer | None:
-        """A frozen parameter has no optimizer in the spec, but a custom one may keep state for it."""
-        return next((each for each in self.custom.values() if self.split.shards[index] in each.shards), None)
+        """Return the custom optimizer that has this parameter, if any.
+
+        The spec cannot tell, because it gives a frozen parameter no optimizer. A custom one may keep state for it.
+        """
+        for custom in self.custom.values():
+            if self.split.shards[index] in custom.shards:
+                return custom
+        return None
 
     def state_placement(self, index: int, shard: TensorShard) -> TensorShard:
         """Return which ranks hold the state of a parameter that is placed like `shard`."""
         custom = self._custom_of(index)
         if custom is None or custom.coupling is None:
             return shard
+        # This optimizer's update of one tensor depends on others, so every rank holds all of its state.
         regions = (Region.whole(shard.shape),) * self.mesh.size
-        return TensorShard(shard.name, shard.shape, shard.dtype, regions, self.mesh)
+        return TensorShard(name=shard.name, shape=shard.shape, dtype=shard.dtype, regions=regions, mesh=self.mesh)
 
     def state(self, index: int) -> State:
-        if (custom := self._custom_of(index)) is not None:
+        """Return this rank's optimizer state of a parameter. It is empty if there is none."""
+        custom = self._custom_of(index)
+        if custom is not None:
             return custom.state(self.split.shards[index])
         optimizer = self.optimizers[self.split.spec.tensors[index].optimizer_index]
         found: State = optimizer.state.get(self.parameters[index], {})
@@ -208,35 +279,40 @@ class RankShards:
 
     def state_bytes(self) -> int:
         """Return the memory that the optimizer state takes on this rank's device."""
-        tensors = {
-            f"{index} {key}": value
-            for optimizer_index in range(len(self.optimizers))
-            for index in self.trained(optimizer_index)
-            for key, value in self.state(index).items()
-            if isinstance(value, torch.Tensor) and value.device.type == self.mesh.device.type
-        }
+        tensors: dict[str, Tensor] = {}
+        for optimizer_index in range(len(self.optimizers)):
+            for index in self.trained(optimizer_index):
+                for key, value in self.state(index).items():
+                    if isinstance(value, Tensor) and value.device.type == self.mesh.device.type:
+                        tensors[f"{index} {key}"] = value
         return sum(each.nbytes for each in scratch.without_files(tensors).values())
 
     def set_state(self, index: int, state: State) -> None:
         """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""
-        shard, own = self.split.shards[index], self.parameters[index]
-        if (custom := self._custom_of(index)) is not None:
+        shard = self.split.shards[index]
+        custom = self._custom_of(index)
+        if custom is not None:
             custom.set_state(shard, state)
             return
+
+        own = self.parameters[index]
         states = self.optimizers[self.split.spec.tensors[index].optimizer_index].state
         states.pop(own, None)
-        if state and shard.region is not None:
-            for key, value in state.items():
-                if is_per_element(key, value):
-                    is_whole = value.shape == shard.shape != own.shape
-                    value = (shard.region.take(value).clone() if is_whole else value).to(own.device)
-                states[own][key] = value
+        if not state or shard.region is None:  # A rank without elements keeps no state.
+            return
+        holds_only_part = own.shape != shard.shape
+        for key, value in state.items():
+            if is_per_element(key, value):
+                if holds_only_part and value.shape == shard.shape:
+                    value = shard.region.take(value).clone()  # A view would keep the whole tensor's memory.
+                value = value.to(own.device)
+            states[own][key] = value
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def with_gradients(self, optimizer_index: int) -> Iterator[None]:
-        """Share the script's gradients for this block only, so that `zero_grad` frees them."""
+        """Give the plain tensors the script's gradients. They last for this block only, so `zero_grad` frees them."""
         indices = self._trained[optimizer_index]
         for shard, gradient in local_gradients(indices).items():
             self.parameters[indices[shard]].grad = gradient if gradient.layout is torch.strided else gradient.to_dense()
@@ -251,33 +327,55 @@ class RankShards:
         gradients = local_gradients(self._trained[optimizer_index])
         if self.split.finite_gradients.check(list(gradients.values())):
             return None
+        # Only a step with a bad gradient pays for finding its name.
         with self.with_gradients(optimizer_index):
             return self.replica.first_nonfinite(None, optimizer_index)
 
     @torch.no_grad()
     def step(self, optimizer_index: int, max_norm: float | None, max_value: float | None) -> float | None:
-        """Clip and step. All ranks call this. Return the norm of the whole gradient if `max_norm` is set."""
-        gradients, norm = self._gradients(optimizer_index), None
+        """Clip this rank's gradients, and step its tensors. All ranks call this, inside `with_gradients`.
+
+        Args:
+            optimizer_index: The optimizer that steps.
+            max_norm: The limit on the L2 norm over all ranks, if the script's clipping has been left to the step.
+            max_value: Likewise, the limit on each element.
+
+        Returns:
+            The norm over all ranks if `max_norm` is set, and otherwise None.
+        """
+        gradients = self._gradients(optimizer_index)
+        norm = None
         if max_norm:
-            counted = [g for index, g in gradients.items() if self.split.shards[index].is_primary]
-            norm = total_norm(self.mesh.all_gather("gradient norm", norms_of(counted)), 2.0)
-        clip_(gradients.values(), norm, max_norm, max_value or None)
-        if (custom := self.custom.get(optimizer_index)) is None:
+            # Elements that several ranks hold count only on the first of those, their primary.
+            counted = [gradient for index, gradient in gradients.items() if self.split.shards[index].is_primary]
+            norm = total_norm(self.mesh.all_gather("gradient norm", norms_of(counted)), norm_type=2.0)
+        clip_(gradients.values(), norm=norm, max_norm=max_norm, max_value=max_value or None)
+
+        custom = self.custom.get(optimizer_index)
+        if custom is None:
             step_optimizer(self.optimizers[optimizer_index])
-        elif custom.step({self.split.shards[index]: gradient for index, gradient in gradients.items()}):
-            self._follow_script()
+        else:
+            has_new_memory = custom.step({self.split.shards[index]: gradient for index, gradient in gradients.items()})
+            if has_new_memory:  # The plain tensors still view the old memory.
+                self._follow_script()
         self.mark_written(list(gradients))
         return norm
 
     def _gradients(self, optimizer_index: int) -> dict[int, Tensor]:
-        return {i: gradient for i in self.trained(optimizer_index) if (gradient := self.parameters[i].grad) is not None}
+        """Return the gradients of an optimizer's plain tensors, by index."""
+        gradients: dict[int, Tensor] = {}
+        for index in self.trained(optimizer_index):
+            gradient = self.parameters[index].grad
+            if gradient is not None:
+                gradients[index] = gradient
+        return gradients
 
 
 def copy_optimizer(optimizer: Optimizer, replacements: Mapping[int, nn.Parameter]) -> Optimizer:
     """Return an optimizer with the same settings and no state. `replacements` is keyed by the old parameters' ids."""
     duplicate = object.__new__(type(optimizer))
     vars(duplicate).update(vars(optimizer), state=defaultdict(dict))
-    vars(duplicate).pop("step", None)  # A scheduler's wrapper is bound to the original.
+    vars(duplicate).pop("step", None)  # A scheduler wraps `step`, and its wrapper would step the original.
     duplicate.param_groups = [
         group | {"params": [replacements[id(parameter)] for parameter in group["params"]]}
         for group in optimizer.param_groups
@@ -286,7 +384,7 @@ def copy_optimizer(optimizer: Optimizer, replacements: Mapping[int, nn.Parameter
 
 
 def copy_hyperparameters(optimizers: Sequence[Optimizer], copies: Sequence[Optimizer]) -> None:
-    """Give the copies the current settings of each param group."""
+    """Give the copies the current settings of each param group, such as the learning rate that a scheduler has set."""
     for optimizer, duplicate in zip(optimizers, copies, strict=True):
         for group, other in zip(optimizer.param_groups, duplicate.param_groups, strict=True):
             other.update(group, params=other["params"])
