@@ -1,7 +1,16 @@
 """One machine's connections: to server 0, and directly to each other machine that it can reach.
 
-Every message goes through a `MachineStream`, so a connection may drop and the route may change at any moment.
-The devices of one `paceline join` are *siblings*. They talk only through Unix sockets.
+Machines that train together meet at *server 0*, the run's main server. Each sends it a `MachineHello`. Once all have
+arrived, the server answers with a `Roster` of their ranks and addresses, and the machines dial each other.
+`MachineGroup` in `group.py`, or a rank of a `ddp` run, creates the `MachineLinks`. Gradients and all other messages
+then travel through its `post`.
+
+- A *link* is one connection. The *route* to a peer is the oldest direct link to it. Without one, it is the link to
+  server 0, which relays.
+- A *stream* (`MachineStream`) is the ordered sequence of messages to and from one peer. It divides them into numbered
+  *segments*, and keeps each until the peer has acknowledged it. A link may thus drop, and the route may change, at any
+  moment: the stream is *rewound*, and sends the unacknowledged segments again.
+- *Siblings* are the devices of one `paceline join`, each of which is a machine. They talk only through Unix sockets.
 """
 
 from __future__ import annotations
@@ -33,29 +42,44 @@ from paceline.protocol.status import Status
 from paceline.split_worker.ranks.links import close_in_forks
 
 POLL_S = 0.005
+"""The interval at which a waiting thread looks at the state of the links."""
 
 TRAFFIC_S = 2.0
-"""The interval at which a machine reports its traffic to the other machines."""
+"""The interval at which a machine tells server 0 how many bytes it has sent to the other machines."""
 
 REDIAL_S = 60.0
 """The interval at which a machine tries again to reach another one directly."""
 
 
 class MachineLinks:
-    """Served by a thread, which also makes the callbacks. Set those, and then call `start`.
+    """Delivers messages between this machine and its peers, in order and exactly once.
+
+    Set the callbacks, call `start`, and finally `close`. A thread runs the event `loop`, which reads the sockets, makes
+    the callbacks and sends heartbeats, so all that goes on while the script computes. Other threads change the streams
+    and links only through `loop.call`, which takes the loop's lock, or through `loop.call_soon`. Dialling blocks, so
+    each attempt has a thread of its own. A `peer` is another machine's rank in the roster, or `SERVER`.
 
     Args:
-        sock: An authenticated connection to server 0 at `address`.
+        job: The run's settings.
+        sock: An authenticated connection to server 0.
+        address: Where to dial server 0 again if that connection drops.
+        token: The run's secret.
         hello: Describes this machine. Its address is filled in here.
         socket_folder: Where it meets its siblings, if it has any.
 
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
-        on_server: Receives server 0's `Roster`, `StandBy`, `Abort` and `Shutdown`.
+        on_server: Receives server 0's first `Roster`, and its `StandBy`, `Abort` and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable, or if a message does not fit in memory.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
-        refused_s: For how long a closed port may be dialled. A run with checkpoints may resume at any time.
+        refused_s: For how long to keep dialling server 0 while its port is closed. A run with checkpoints has no such
+            limit, because its server may be started again.
+        roster: The machines of this group, or None until all have arrived.
+        streams: The stream of each peer. They exist once the roster has arrived.
     """
+
+    _peer_token: bytes
+    """Authenticates the direct links. It is derived from the roster's group, so no other group's machine can enter."""
 
     def __init__(
         self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello, socket_folder: str = ""
@@ -65,35 +89,54 @@ class MachineLinks:
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
         self.is_offline = False
         self.refused_s = math.inf if any(job.saves) else REFUSED_S
-        self._paused_at_s = math.inf
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
-        self._job, self._first_socket, self._address, self._token = job, sock, address, token
+
+        self._job = job
+        self._first_socket = sock
+        self._address = address
+        self._token = token
+        self._socket_folder = Path(socket_folder)
+
         listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
-        self._listeners, self._socket_folder = [listener], Path(socket_folder)
+        self._listeners = [listener]
         if hello.device is not None:
-            (path := self._socket_folder / str(hello.device.index)).unlink(missing_ok=True)  # from before a restart
-            self._listeners.append(transport.bind(f"unix:{path}")[0])
+            self._listeners.append(self._bind_for_siblings(hello.device.index))
         for listener in self._listeners:
             close_in_forks(listener)
         self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname(), pid=os.getpid())
-        self._unreported_bytes = 0
-        self._backlogged: set[Link] = set()
-        """The direct links whose stream holds back segments until they have drained."""
+
         self._server: Link | None = None
         self._direct: dict[int, list[Link]] = {}
-        self._free_s: dict[int, float] = {}
-        """When each emulated link has finished its transfers so far."""
-        self._delayed: defaultdict[int, deque[tuple[m.Segment, memoryview]]] = defaultdict(deque)
+        """The direct links to each peer, oldest first. There can be several, because both ends dial."""
+        self._backlogged: set[Link] = set()
+        """The direct links whose stream holds back segments until they have drained."""
+        self._unreported_bytes = 0
         self._ticked_s = time.monotonic()
+        self._paused_at_s = math.inf
+        """When server 0 reported that the run waits for a disconnected machine, or infinity if it does not."""
+        self._emulated_free_s: dict[int, float] = {}
+        """By peer, when the emulated link will have finished its transfers so far."""
+        self._delayed: defaultdict[int, deque[tuple[m.Segment, memoryview]]] = defaultdict(deque)
+        """By peer, the segments that have arrived, but are still on their way over the emulated link."""
         self._is_ending = threading.Event()
+        """Is set once this machine leaves or the run ends. A lost link to server 0 is then not dialled again."""
         self._thread = threading.Thread(
             target=self.loop.run, args=(self._on_out_of_memory,), name="paceline-machines", daemon=True
         )
 
+    def _socket_path(self, device_index: int) -> Path:
+        return self._socket_folder / str(device_index)
+
+    def _bind_for_siblings(self, device_index: int) -> socket.socket:
+        path = self._socket_path(device_index)
+        path.unlink(missing_ok=True)  # The file may remain from before a restart.
+        listener, _ = transport.bind(f"unix:{path}")
+        return listener
+
     def start(self) -> None:
-        """Greet server 0."""
+        """Greet server 0, and start the loop's thread."""
         self._attach_server(self._first_socket)
         self.loop.call_every(self._job.lease_s / 4, self._tick)
         self.loop.call_every(REDIAL_S, self._dial_peers)
@@ -106,7 +149,7 @@ class MachineLinks:
         self.on_lost(TrainError(what, "free memory, or lower `join --memory` so that the model leaves more room"))
 
     def post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
-        """Queue a message for a machine or for `SERVER`. Any thread may call this."""
+        """Queue a message for a machine or for `SERVER`. Any thread may call this. The payload must never change."""
         self.loop.call(self._post, peer, topic, payload)
 
     def wait_for_room(self, peer: int) -> None:
@@ -115,12 +158,12 @@ class MachineLinks:
             pass
 
     def has_room(self, peer: int) -> bool:
-        """Return whether less than two windows are queued for `peer`."""
+        """Return whether less than two windows are queued for `peer`. A window is the most that may be in flight."""
         return self.streams[peer].queued_bytes < 2 * WINDOW_BYTES
 
     @property
     def siblings(self) -> dict[int, int]:
-        """See `Roster.siblings`."""
+        """The rank of each sibling, with the index of its device."""
         return {} if self.roster is None else self.roster.siblings
 
     def paused_s(self) -> float:
@@ -128,6 +171,7 @@ class MachineLinks:
         return max(0.0, time.monotonic() - self._paused_at_s)
 
     def is_direct(self, peer: int) -> bool:
+        """Return whether messages reach `peer` without passing through server 0."""
         return bool(self._direct.get(peer))
 
     def stop_reconnecting(self) -> None:
@@ -138,17 +182,22 @@ class MachineLinks:
         """Tell server 0 that this machine leaves, and close all connections."""
         self._is_ending.set()
         self.loop.call_soon(self._report_traffic)
-        self.loop.call_soon(lambda: None if self._server is None else self._server.send(m.Shutdown()))
-        self.loop.stop()
+        self.loop.call_soon(self._send_shutdown)
+        self.loop.stop()  # The loop first makes the queued calls.
         self._thread.join(ATTEMPT_S)
         for listener in self._listeners:
             listener.close()
 
-    # Streams ----------------------------------------------------------------------------------------------------------
+    def _send_shutdown(self) -> None:
+        if self._server is not None:
+            self._server.send(m.Shutdown())
+
+    # Sending ----------------------------------------------------------------------------------------------------------
 
     def _post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
         self.streams[peer].push(topic, payload)
-        if len(payload) > SEGMENT_BYTES:  # The loop's thread encrypts it, so that the caller can go on computing.
+        if len(payload) > SEGMENT_BYTES:
+            # The loop's thread encrypts and sends a large message, so that the caller can go on computing.
             self.loop.call_soon(self._flush, peer)
         else:
             self._flush(peer)
@@ -160,21 +209,31 @@ class MachineLinks:
             self._server.send(m.MachineTraffic(self._unreported_bytes))
             self._unreported_bytes = 0
 
+    def _route(self, peer: int) -> Link | None:
+        """Return the link that carries the segments for `peer`, or None if there is none at the moment."""
+        direct = self._direct.get(peer)
+        if direct:
+            return direct[0]
+        return None if peer in self.siblings else self._server
+
     def _flush(self, peer: int, must_rewind: bool = False) -> None:
+        """Pass the stream's due segments to its route. `must_rewind` says that those in flight may have been lost."""
         if must_rewind:
             self.streams[peer].rewind()
-        relay = None if peer in self.siblings else self._server
-        route = next(iter(self._direct.get(peer, ())), relay)
+        route = self._route(peer)
         if route is None or route in self._backlogged:
-            return
+            return  # The segments stay in the stream until a link arrives or drains.
+        is_direct = route is not self._server
         for segment, payload in self.streams[peer].outgoing():
             route.send(segment, [payload])
-            # Segments carry the acknowledgements. If those queued behind a whole window, the peer would stall.
-            if route is not relay and route.pending_bytes >= SEGMENT_BYTES:
+            # Segments also carry the acknowledgements for the opposite direction. If those were queued behind a whole
+            # window, the peer would stall. A direct link therefore gets only a segment or two at a time.
+            if is_direct and route.pending_bytes >= SEGMENT_BYTES:
                 self._backlogged.add(route)
                 return
 
     def _on_drained(self, link: Link) -> None:
+        """Continue a stream once its link has written all that was queued."""
         if link in self._backlogged:
             self._backlogged.remove(link)
             self._flush(link.peer)
@@ -184,86 +243,99 @@ class MachineLinks:
         self.streams[peer].acknowledge()
         self._flush(peer)
 
+    # Receiving --------------------------------------------------------------------------------------------------------
+
+    def _attach(self, sock: socket.socket) -> Link:
+        """Let the loop serve an authenticated socket, whether it leads to server 0 or to a machine."""
+        close_in_forks(sock)  # A DataLoader's processes must not keep the link of a dead machine open.
+        return self.loop.attach(sock, m.DECODER, self._on_frame, self._on_closed, on_drained=self._on_drained)
+
     def _on_frame(self, link: Link, message: m.Message, payload: memoryview | None) -> None:
+        """Handle whatever arrives on any link. Machines send only segments and heartbeats."""
         if isinstance(message, m.Segment):
-            if message.source not in self.streams:
-                raise FrameError(f"a segment came from the unknown machine {message.source}")
-            if link is not self._server and link.peer is None:
-                self._add_direct(link, message.source)
-            data = payload or memoryview(b"")
-            if self._job.network and message.source != m.SERVER:
-                # Timers can swap if this thread is preempted, and a segment that overtakes another would be dropped.
-                (delayed := self._delayed[message.source]).append((message, data))
-                delay_s = self._emulated_s(message.source, len(data))
-                self.loop.call_after(delay_s, lambda: self._receive(*delayed.popleft()))
-            else:
-                self._receive(message, data)
+            self._on_segment(link, message, payload or memoryview(b""))
         elif isinstance(message, m.Roster):
             self._on_roster(message)
         elif isinstance(message, m.Notice):
             notice(message.text)
         elif isinstance(message, m.RunStatus):
-            joined_status.show(Status(message.state, message.detail))
-            self._paused_at_s = min(self._paused_at_s, time.monotonic()) if message.state == "paused" else math.inf
+            self._on_status(message)
         elif isinstance(message, m.StandBy):
             self.on_server(message)
-        elif not isinstance(message, m.Heartbeat):
+        elif isinstance(message, m.Heartbeat):
+            pass  # The link has noted when it last received anything.
+        else:  # `Abort` and `Shutdown` end this machine's part in the run.
             self._is_ending.set()
             self.on_server(message)
 
+    def _on_segment(self, link: Link, segment: m.Segment, payload: memoryview) -> None:
+        if segment.source not in self.streams:
+            raise FrameError(f"a segment came from the unknown machine {segment.source}")
+        if (
+            link is not self._server and link.peer is None
+        ):  # The first segment on an accepted link says who has dialled.
+            self._add_direct(link, segment.source)
+        if self._job.network and segment.source != m.SERVER:
+            self._receive_later(segment, payload)
+        else:
+            self._receive(segment, payload)
+
     def _receive(self, segment: m.Segment, payload: memoryview) -> None:
-        if (message := self.streams[segment.source].receive(segment, payload)) is not None:
-            self.on_message(segment.source, *message)
+        """Give a segment to its stream, and deliver the message that it completes, if any."""
+        message = self.streams[segment.source].receive(segment, payload)
+        if message is not None:
+            topic, content = message
+            self.on_message(segment.source, topic, content)
+        # The segment may have made room in the window, or may need an acknowledgement.
         self._flush(segment.source)
 
-    def _emulated_s(self, peer: int, nbytes: int) -> float:
-        """Return how much later a segment would arrive over the job's `network`."""
+    def _receive_later(self, segment: m.Segment, payload: memoryview) -> None:
+        """Emulate the slower network that the job's `network` setting describes."""
+        # Timers can swap if this thread is preempted, and a segment that overtakes another would be dropped. So each
+        # timer takes the oldest segment, and not the one that it was set for.
+        delayed = self._delayed[segment.source]
+        delayed.append((segment, payload))
+        delay_s = self._book_emulated_transfer(segment.source, len(payload))
+        self.loop.call_after(delay_s, lambda: self._receive(*delayed.popleft()))
+
+    def _book_emulated_transfer(self, peer: int, nbytes: int) -> float:
+        """Queue a segment behind the earlier ones on the emulated link, and return the seconds until it arrives."""
         assert self.roster is not None
-        ends, now_s = [self._job.paths.of("worker", rank) for rank in (peer, self.roster.rank)], time.monotonic()
+        ends = [self._job.paths.of("worker", rank) for rank in (peer, self.roster.rank)]
+        now_s = time.monotonic()
         transfer_s = 8 * nbytes / min(end.bits_per_s for end in ends)
-        self._free_s[peer] = max(self._free_s.get(peer, 0.0), now_s) + transfer_s
-        return self._free_s[peer] + max(end.delay_s for end in ends) - now_s
+        latency_s = max(end.delay_s for end in ends)
+        starts_s = max(self._emulated_free_s.get(peer, 0.0), now_s)
+        self._emulated_free_s[peer] = starts_s + transfer_s
+        return self._emulated_free_s[peer] + latency_s - now_s
+
+    # Silent and closed links ------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Send heartbeats, and close silent connections. After a suspend of this process, they get one more period."""
-        now_s, lease_s = time.monotonic(), self._job.lease_s
-        was_awake, self._ticked_s = now_s - self._ticked_s < lease_s / 2, now_s
-        for link in [*filter(None, [self._server]), *(link for links in self._direct.values() for link in links)]:
+        """Send heartbeats and acknowledgements, and close the links that have been silent for the job's `lease_s`."""
+        now_s = time.monotonic()
+        lease_s = self._job.lease_s
+        # A late tick means that this process was suspended and could not read. Its links then get one more period.
+        was_awake = now_s - self._ticked_s < lease_s / 2
+        self._ticked_s = now_s
+
+        for link in self._all_links():
             link.send(m.Heartbeat())
-            if was_awake and now_s - link.last_received > lease_s:
-                link.close(TimeoutError(f"it was silent for {now_s - link.last_received:.1f} s"))
-        for peer in self.streams:
+            silent_s = now_s - link.last_received
+            if was_awake and silent_s > lease_s:
+                link.close(TimeoutError(f"it was silent for {silent_s:.1f} s"))
+        for peer in self.streams:  # A stream does not acknowledge small messages by itself.
             self.acknowledge(peer)
-        self._dial_siblings()
+        self._dial_siblings()  # Server 0 does not relay for siblings, so they cannot wait for `REDIAL_S`.
 
-    # The connection to server 0 ---------------------------------------------------------------------------------------
-
-    def _attach(self, sock: socket.socket) -> Link:
-        close_in_forks(sock)
-        return self.loop.attach(sock, m.DECODER, self._on_frame, self._on_closed, on_drained=self._on_drained)
-
-    def _attach_server(self, sock: socket.socket) -> None:
-        if self._is_ending.is_set():
-            sock.close()
-            return
-        self._server, self.is_offline = self._attach(sock), False
-        self._server.send(msgspec.structs.replace(self._hello, is_spare=joined_status.is_spare))
-
-    def _on_roster(self, roster: m.Roster) -> None:
-        if self.roster is None:
-            self.roster, self._hello = roster, msgspec.structs.replace(self._hello, group=roster.group)
-            peers = [m.SERVER, *(peer for peer in range(len(roster.hosts)) if peer != roster.rank)]
-            self.streams = {peer: MachineStream(roster.rank, peer) for peer in peers}
-            self._peer_token = hmac.digest(self._token, roster.group.encode(), "sha256")
-            for listener in self._listeners:
-                self.loop.listen(listener, self._peer_token, self._attach)
-            self.on_server(roster)
-        for peer in self.streams:  # Server 0 drops what it cannot forward.
-            if not self.is_direct(peer):
-                self._flush(peer, must_rewind=True)
-        self._dial_peers()
+    def _all_links(self) -> list[Link]:
+        links = [] if self._server is None else [self._server]
+        for direct in self._direct.values():
+            links += direct
+        return links
 
     def _on_closed(self, link: Link, error: Exception | None) -> None:
+        """Dial server 0 again, or move a peer's stream to its next route."""
         if link is self._server:
             self._server = None
             if not self._is_ending.is_set():
@@ -275,6 +347,46 @@ class MachineLinks:
             self._direct[link.peer].remove(link)
             self._backlogged.discard(link)
             self._flush(link.peer, must_rewind=was_route)
+
+    # The connection to server 0 ---------------------------------------------------------------------------------------
+
+    def _attach_server(self, sock: socket.socket) -> None:
+        """Greet server 0 on the first connection, or on a new one."""
+        if self._is_ending.is_set():
+            sock.close()
+            return
+        self._server = self._attach(sock)
+        self.is_offline = False
+        self._server.send(msgspec.structs.replace(self._hello, is_spare=joined_status.is_spare))
+
+    def _on_roster(self, roster: m.Roster) -> None:
+        """Handle the roster, which server 0 sends again whenever a member has reconnected."""
+        if self.roster is None:
+            self._enter_group(roster)
+        # Server 0 drops the segments that it cannot forward, so the relayed streams may have lost some meanwhile.
+        for peer in self.streams:
+            if not self.is_direct(peer):
+                self._flush(peer, must_rewind=True)
+        self._dial_peers()
+
+    def _enter_group(self, roster: m.Roster) -> None:
+        """Create a stream for each peer, and begin to accept their direct links."""
+        self._hello = msgspec.structs.replace(self._hello, group=roster.group)  # A reconnection must name the group.
+        self.roster = roster
+        machines = [peer for peer in range(len(roster.hosts)) if peer != roster.rank]
+        self.streams = {peer: MachineStream(roster.rank, peer) for peer in [m.SERVER, *machines]}
+        self._peer_token = hmac.digest(self._token, roster.group.encode(), "sha256")
+        for listener in self._listeners:
+            self.loop.listen(listener, self._peer_token, self._attach)
+        self.on_server(roster)
+
+    def _on_status(self, status: m.RunStatus) -> None:
+        """Show the run's state to the user, and note when a pause has begun."""
+        joined_status.show(Status(status.state, status.detail))
+        if status.state == "paused":
+            self._paused_at_s = min(self._paused_at_s, time.monotonic())
+        else:
+            self._paused_at_s = math.inf
 
     def _reconnect(self, reason: str) -> None:
         """Dial server 0 until it answers. Runs in a thread of its own."""
@@ -290,26 +402,31 @@ class MachineLinks:
     # Direct connections -----------------------------------------------------------------------------------------------
 
     def _dial_peers(self) -> None:
-        """Both ends dial, because a firewall may admit only one direction."""
-        if (roster := self.roster) is None:
+        """Try to reach each machine that has no direct link. Both ends dial, because a firewall may admit only one."""
+        roster = self.roster
+        if roster is None:
             return
         self._dial_siblings()
         for peer, (host, address) in enumerate(zip(roster.hosts, roster.addresses, strict=True)):
             if peer == roster.rank or peer in self.siblings or self.is_direct(peer):
                 continue
             if transport.is_foreign_loopback(transport.host_of(address), host):
-                self._report_unreachable(peer)
+                self._report_unreachable(peer)  # Another host's loopback address would lead to this host.
             else:
+                # A firewall that drops packets gives no sign, so the report does not wait for the attempt to fail.
                 self.loop.call_after(DIRECT_S, functools.partial(self._report_unreachable, peer))
-                threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
+                self._start_dialling(peer, address)
 
     def _dial_siblings(self) -> None:
-        for peer, index in self.siblings.items():
+        for peer, device_index in self.siblings.items():
             if not (self.is_direct(peer) or self._is_ending.is_set()):
-                address = f"unix:{self._socket_folder / str(index)}"
-                threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
+                self._start_dialling(peer, f"unix:{self._socket_path(device_index)}")
+
+    def _start_dialling(self, peer: int, address: str) -> None:
+        threading.Thread(target=self._dial, args=(peer, address), name="paceline-dial", daemon=True).start()
 
     def _dial(self, peer: int, address: str) -> None:
+        """Make one attempt to connect, and hand the result to the loop. Runs in a thread of its own."""
         try:
             sock = transport.connect(address, self._peer_token, ATTEMPT_S)
         except UNREACHABLE:  # The route through server 0 remains.
@@ -318,25 +435,44 @@ class MachineLinks:
             self.loop.call_soon(lambda: self._add_direct(self._attach(sock), peer))
 
     def _report_unreachable(self, peer: int) -> None:
-        """Server 0 tells the user about its relaying once both machines have reported each other."""
+        """Tell server 0 that a machine on another host still has no direct link to this one.
+
+        Once two machines have reported each other, server 0 tells the user that it relays their traffic.
+        """
         assert self.roster is not None
-        is_near = self.roster.hosts[peer] == transport.host()
-        if self._job.hosts and self.roster.hosts[0] in (transport.host(), self.roster.hosts[peer]):
-            return  # Between the first machine and a host, ssh is the expected route, and no detour.
-        if self._server is not None and not (is_near or self.is_direct(peer) or self._is_ending.is_set()):
+        own_host = transport.host()
+        peer_host = self.roster.hosts[peer]
+        if peer_host == own_host or self.is_direct(peer):
+            return
+        # With `hosts`, a launcher on the first machine's host has started the others over ssh. Between that host and
+        # another, ssh is the expected route, and no detour.
+        if self._job.hosts and self.roster.hosts[0] in (own_host, peer_host):
+            return
+        if self._server is not None and not self._is_ending.is_set():
             self._server.send(m.Unreachable(peer))
 
     def _add_direct(self, link: Link, peer: int) -> None:
+        """Record a direct link that either end has dialled."""
         assert self.roster is not None
         link.peer = peer
-        link.send(m.Segment(self.roster.rank, peer, 0))  # It tells the other end who has dialled.
+        # This empty segment tells the other end who has dialled.
+        link.send(m.Segment(source=self.roster.rank, target=peer, received=0))
         self._direct.setdefault(peer, []).append(link)
-        self._flush(peer, must_rewind=self._direct[peer] == [link])
+        # On a new route, segments would overtake those that are still being relayed, and the peer would drop them.
+        is_new_route = self._direct[peer] == [link]
+        self._flush(peer, must_rewind=is_new_route)
 
 
 def reachable_host(link: socket.socket, job: Job) -> str:
-    """Return this host's address. A link to a server on the same host may use loopback although peers are remote."""
+    """Return the address of this host that peers should dial, given its connection to server 0.
+
+    That is usually the local end of the connection. But a connection to a server on the same host, or through ssh,
+    uses loopback even if the peers are remote.
+    """
     host = transport.own_host(link)
-    has_remote_peers = job.place(0)[0] in transport.WILDCARD_HOSTS or bool(job.hosts and not job.listen)
-    is_hidden = transport.is_loopback(host) and has_remote_peers
-    return transport.own_address() if is_hidden else host
+    server_host, _ = job.place(0)
+    listens_everywhere = server_host in transport.WILDCARD_HOSTS
+    uses_ssh = bool(job.hosts) and not job.listen
+    if transport.is_loopback(host) and (listens_everywhere or uses_ssh):
+        return transport.own_address()
+    return host
