@@ -1,10 +1,24 @@
-"""Join a served run as one rank of a worker. The leader takes the slot, and followers find it through server 0."""
+"""Connect the processes of a worker with several ranks when it joins a run that is already being served.
+
+With `parallel`, one *worker* (a model replica) consists of several processes, its *ranks*. Rank 0 is the *leader*. Only
+it takes a *slot*, a worker's place in the run, from *server 0*, the run's main server. The other ranks are *followers*.
+They begin with only the run's *invitation* (its address and secret token) and a *key* that names their worker:
+
+1. In `lead`, the leader opens a port, and announces it to server 0 under the key.
+2. In `follow`, each follower asks server 0 for that key until it gets the address, and connects to the leader.
+3. The ranks form their `torch.distributed` groups, and `share_spec` gives them the leader's description of the run.
+
+`paceline join`, Ray and Spark call `lead`, with a function that starts the followers. torchrun, srun and mpirun start
+all processes themselves, and each calls `join_launched`. All this happens before the script trains. The ranks of a job
+with `machines` meet in `joined_machine.py` instead, which uses only `share_spec`.
+"""
 
 from __future__ import annotations
 
 import atexit
 import functools
 import hmac
+import math
 import os
 import secrets
 import select
@@ -41,15 +55,17 @@ from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.split_worker.ranks.links import Preempted
 
 POLL_S = 0.1
+"""The interval at which a follower asks server 0 for its leader."""
 
 StartFollowers = Callable[[str, RankGroup], Callable[[], object]]
 """Starts a group's followers, given the leader's key. Returns a function that raises if one of them has exited."""
 
 
 def served_job(invited: str) -> Job:
-    """Return the job of a served run, without taking a slot."""
+    """Return the settings of the run that the invitation `invited` names, without taking a slot."""
     run = Invitation.read(invited)
-    return jobs.job(**find_leader(run.address, run.token, "").job)
+    reply = find_leader(run.address, run.token, key="")  # For a key without a leader, server 0 sends the run's job.
+    return jobs.job(**reply.job)
 
 
 def with_own_split(job: Job, settings: Mapping[str, Any]) -> Job:
@@ -58,23 +74,27 @@ def with_own_split(job: Job, settings: Mapping[str, Any]) -> Job:
     what = f"this worker has parallel = {own.parallel}, and the run has parallel = {job.parallel}"
     if own.parallel.tensor != job.parallel.tensor:
         raise JobError(what, f"workers may differ in fsdp and pipeline only: set tensor = {job.parallel.tensor}")
-    is_same_shape = (own.parallel.fsdp, own.parallel.pipeline) == (job.parallel.fsdp, job.parallel.pipeline)
-    if job.via != "servers" and not is_same_shape:
+    # Servers store whole tensors, whatever the split. In an all-reduce, each rank needs peers with the same shards.
+    is_same_split = own.parallel.fsdp == job.parallel.fsdp and own.parallel.pipeline == job.parallel.pipeline
+    if job.via != "servers" and not is_same_split:
         raise JobError(what, f'via = "{job.via}" needs the same split on all workers: use it, or via = "servers"')
     return own
 
 
 def count_workers(job: Job, place: RankInfo) -> int:
-    """Return the number of workers that an external launcher's processes form. Raises JobError if some remain."""
+    """Return the number of workers that the processes of torchrun, srun or mpirun form.
+
+    Raises:
+        JobError: The processes do not divide into whole workers, or the job has `machines`.
+    """
     size = job.parallel.ranks
     if job.machines > 1:
         what = f"machines = {job.machines} under {place.launcher}, which connects the processes itself"
         raise JobError(what, f"set only pipeline = {size}, or use `paceline serve` and `paceline join`")
     if place.world % size:
         what = f"the world size of {place.launcher} is {place.world}, but parallel = {job.parallel} needs {size} ranks"
-        raise JobError(
-            f"{what} for each worker", f"start a multiple of {size}, such as {-(-place.world // size) * size}"
-        )
+        next_multiple = math.ceil(place.world / size) * size
+        raise JobError(f"{what} for each worker", f"start a multiple of {size}, such as {next_multiple}")
     return place.world // size
 
 
@@ -83,14 +103,23 @@ def join_launched(
 ) -> JoinedRank:
     """Join as a process of torchrun, srun or mpirun, whose consecutive ranks form the workers of `job`.
 
-    Leaders call `acquire` with their worker's index in the launch. `launch_id` tells several launches of a run apart.
+    Args:
+        invited: The run's invitation.
+        place: This process's position among those of the launcher.
+        job: The settings, whose `parallel` gives the number of ranks in a worker.
+        acquire: Takes a slot, given the worker's index in this launch. Only leaders call it.
+        launch_id: Keeps the keys of several launches apart if they join the same run.
     """
-    count_workers(job, place)
-    index, rank = divmod(place.rank, job.parallel.ranks)
-    key = f"{launch_id}/{index}"
-    if rank:
+    count_workers(job, place)  # It raises if the processes do not form whole workers.
+    worker_index, rank = divmod(place.rank, job.parallel.ranks)
+    key = f"{launch_id}/{worker_index}"  # All ranks of a worker derive the same key without talking to each other.
+    if rank > 0:
         return follow(invited, key, rank, place)
-    return lead(acquire(index), key=key, place=place, may_span_hosts=place.local_world < place.world)
+    has_several_hosts = place.local_world < place.world
+    return lead(acquire(worker_index), key=key, place=place, may_span_hosts=has_several_hosts)
+
+
+# The leader -----------------------------------------------------------------------------------------------------------
 
 
 def lead(
@@ -100,66 +129,103 @@ def lead(
     place: RankInfo | None = None,
     may_span_hosts: bool = False,
 ) -> JoinedRank:
-    """Form the slot's worker with the followers that ask for `key`. A one-rank worker is complete already.
+    """Become rank 0 of the slot's worker, and wait for its followers. A worker of one rank is complete already.
+
+    Args:
+        slot: The place that server 0 has granted. An error here gives it back.
+        start_followers: Starts the followers, unless a launcher has done so.
+        key: The name under which the followers ask for this leader. By default, it is random.
+        place: This process's position under torchrun, srun or mpirun.
+        may_span_hosts: Whether followers may be on other hosts. Otherwise the leader listens only on loopback.
 
     Raises:
         RestartRequired: The server closed the slot's link before all followers had arrived.
     """
-    spec, job = slot.spec, slot.spec.to_job()
+    spec = slot.spec
+    job = spec.to_job()
     if job.parallel.ranks == 1:
         return JoinedRank(slot)
-    assert slot.link is not None
+    server_link = slot.link
+    assert server_link is not None
     key = key or secrets.token_hex(8)
+
     with slot.released_on_error():
-        group = _create_group(job, spec.index, 0, spec.local_rank, place)
+        group = _create_group(job, worker=spec.index, rank=0, leader_local_rank=spec.local_rank, place=place)
         with group.starting():
-            host = reachable_host(slot.link, job) if may_span_hosts else "127.0.0.1"
+            host = reachable_host(server_link, job) if may_span_hosts else "127.0.0.1"
             listener, address = transport.bind(transport.network_address(host, 0, job.tls))
-            leader = m.Leader(key, address, spec.index, spec.job, spec.local_rank)
-            with holding_slot(slot.link, leader, job.lease_s / 4):
-                check = start_followers(key, group) if start_followers is not None else lambda: None
-                group.lead(listener, _token(spec.token, key), functools.partial(_check_start, slot.link, check))
+            announcement = m.Leader(
+                key=key, address=address, worker=spec.index, job=spec.job, local_rank=spec.local_rank
+            )
+            # The followers may need longer to start than the slot's lease lasts, so a thread sends heartbeats.
+            with holding_slot(server_link, announcement, period_s=job.lease_s / 4):
+                check_followers = None if start_followers is None else start_followers(key, group)
+                check = functools.partial(_check_start, server_link, check_followers)
+                group.lead(listener, _worker_token(spec.token, key), check)
                 spec = share_spec(group, spec, spec.token, place)
     return JoinedRank(slot._replace(spec=spec), group)
 
 
-def _check_start(link: socket.socket, check_followers: Callable[[], object]) -> None:
-    """A restarted server does not know this leader, so its followers would ask for it in vain."""
+def _check_start(server_link: socket.socket, check_followers: Callable[[], object] | None) -> None:
+    """Raise if the followers can never arrive. The leader calls this while it waits for them."""
+    # Polling finds a closed link without reading from it. Only Linux has POLLRDHUP. On other systems, the next
+    # heartbeat causes POLLHUP, which `poll` always reports.
     poller = select.poll()
-    poller.register(link, getattr(select, "POLLRDHUP", 0))  # Elsewhere, the next heartbeat causes POLLHUP.
+    poller.register(server_link, getattr(select, "POLLRDHUP", 0))
     if poller.poll(0):
+        # A restarted server does not know this leader, so the followers would ask for it in vain.
         raise RestartRequired("server 0 closed the link while the ranks of this worker were starting", RESTART_FIX)
-    check_followers()
+    if check_followers is not None:
+        check_followers()
+
+
+# The followers --------------------------------------------------------------------------------------------------------
 
 
 def follow(invited: str, key: str, rank: int, place: RankInfo | None = None) -> JoinedRank:
-    """Become rank `rank` of the worker whose leader announces `key`. That leader also handles this rank's signals."""
+    """Become rank `rank` of the worker whose leader announces `key`. The other arguments are as in `join_launched`.
+
+    Raises:
+        TimedOut: The leader could not be reached within the job's `start_s`.
+    """
     run = Invitation.read(invited)
     group, job = _reach_leader(run, key, rank, place)
     with group.starting():
         spec = share_spec(group, None, run.token, place)
-    lifecycle = LifecycleDriver(Role.FOLLOWER, any(job.saves))
+    lifecycle = _leave_signals_to_leader(group, job)
+    slot = Slot(spec=spec, link=None, folder=RunFolder(Path(spec.folder)), log=follower_log(spec))
+    return JoinedRank(slot, group, lifecycle)
+
+
+def _leave_signals_to_leader(group: RankGroup, job: Job) -> LifecycleDriver:
+    """Ignore Ctrl-C, which the leader handles for all ranks. If the run saves checkpoints, pass SIGTERM on to it."""
+    saves_checkpoints = any(job.saves)
+    lifecycle = LifecycleDriver(Role.FOLLOWER, saves_checkpoints)
     lifecycle.pass_on_sigterm = lambda: group.links.send(Preempted())
     signals.ignore(signals.SIGINT)
-    if any(job.saves):
+    if saves_checkpoints:
         lifecycle.listen(signals.SIGTERM)
-    return JoinedRank(Slot(spec, None, RunFolder(Path(spec.folder)), follower_log(spec)), group, lifecycle)
+    return lifecycle
 
 
 def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) -> tuple[RankGroup, Job]:
-    """Poll for the leader. After a restart, the server first names the previous one, which is gone or complete."""
-    began_s, reason = time.monotonic(), "it has not joined the run"
+    """Ask server 0 for the leader until it admits this rank. Return the complete group, and the worker's job."""
+    began_s = time.monotonic()
+    reason = "it has not joined the run"
     while True:
         leader = find_leader(run.address, run.token, key)
         job = jobs.job(**leader.job)
-        if leader.address:
+        if leader.address:  # It is empty until a leader has announced this key.
             configure_process(job.threads)
-            group = _create_group(job, leader.worker, rank, leader.local_rank, place)
+            group = _create_group(
+                job, worker=leader.worker, rank=rank, leader_local_rank=leader.local_rank, place=place
+            )
             try:
-                group.follow(leader.address, _token(run.token, key))
+                group.follow(leader.address, _worker_token(run.token, key))
             except (AddressError, AuthError, RankLost) as error:
-                if group.links.is_complete:
+                if group.links.is_complete:  # The leader had admitted all ranks, so the worker itself has failed.
                     raise
+                # After a restart, server 0 at first names the previous leader, which is gone or has all its followers.
                 reason = error.what
             else:
                 return group, job
@@ -169,31 +235,60 @@ def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) 
         time.sleep(POLL_S)
 
 
+# All ranks ------------------------------------------------------------------------------------------------------------
+
+
 def _create_group(job: Job, worker: int, rank: int, leader_local_rank: int, place: RankInfo | None) -> RankGroup:
-    first = leader_local_rank if leader_local_rank >= 0 else worker * job.parallel.ranks
-    return RankGroup(job, worker, rank, place.local_rank if place and place.has_local_rank else first + rank)
+    """Create this rank's end of the worker's connections. Its local rank, as under torchrun, selects its device."""
+    if place is not None and place.has_local_rank:
+        local_rank = place.local_rank
+    elif leader_local_rank >= 0:  # Server 0 has given the leader an index within its host.
+        local_rank = leader_local_rank + rank
+    else:
+        local_rank = worker * job.parallel.ranks + rank
+    return RankGroup(job, worker=worker, rank=rank, local_rank=local_rank)
 
 
 def share_spec(group: GroupLifetime, spec: ProcessSpec | None, token: bytes, place: RankInfo | None) -> ProcessSpec:
-    """Give all ranks the leader's spec and their share of the cores. The token stays off the unencrypted mesh."""
+    """Give all ranks the leader's spec, their share of the CPU cores, and any checkpoint. This is a collective.
+
+    Args:
+        group: The connected ranks.
+        spec: On the leader, its description of the run: the job, the folder and the servers. Followers pass None.
+        token: The run's secret, which each rank knows from its invitation.
+        place: This process's position under torchrun, srun or mpirun.
+
+    Returns:
+        The leader's spec with this rank's own number, threads and checkpoint folder.
+    """
     mesh = group.mesh
-    shared = mesh.broadcast(spec and msgspec.structs.replace(spec, token=b""), name="spec", kind=ProcessSpec)
-    neighbours = mesh.all_gather("hosts", transport.host()).count(transport.host())
-    share_cores(max(neighbours, place.local_world if place is not None else 1), torch.get_num_threads())
-    if shared.checkpoint and neighbours < mesh.size:
+    # `torch.distributed` encrypts nothing, so the token is not sent.
+    without_token = None if spec is None else msgspec.structs.replace(spec, token=b"")
+    shared = mesh.broadcast(without_token, name="spec", kind=ProcessSpec)
+
+    own_host = transport.host()
+    ranks_here = mesh.all_gather("hosts", own_host).count(own_host)
+    launched_here = 1 if place is None else place.local_world  # It includes the processes of other workers.
+    share_cores(max(ranks_here, launched_here), torch.get_num_threads())
+
+    spans_hosts = ranks_here < mesh.size
+    if shared.checkpoint and spans_hosts:  # The folder is on the leader's host.
         checkpoint = copy_to_followers(mesh, shared.checkpoint, shared.index, group.cleanup)
         shared = msgspec.structs.replace(shared, checkpoint=checkpoint)
-    if isinstance(group, RankGroup):
-        atexit.register(_close_mesh, group, os.getpid())
+    if isinstance(group, RankGroup):  # A group of machines has no process groups to close.
+        atexit.register(_close_mesh, group, owner_pid=os.getpid())
     return msgspec.structs.replace(shared, rank=mesh.rank, token=token, threads=torch.get_num_threads())
 
 
-def _close_mesh(group: RankGroup, owner: int) -> None:
-    """Stop the backends' threads before the interpreter ends. After a failure, NCCL could block in this call."""
-    if os.getpid() == owner and (group.mesh.failure() is None or group.mesh.device.type == "cpu"):
+def _close_mesh(group: RankGroup, owner_pid: int) -> None:
+    """Stop the threads of `torch.distributed` before the interpreter ends."""
+    if os.getpid() != owner_pid:  # A forked child has inherited this exit handler.
+        return
+    nccl_may_block = group.mesh.failure() is not None and group.mesh.device.type != "cpu"
+    if not nccl_may_block:
         group.mesh.close()
 
 
-def _token(run_token: bytes, key: str) -> bytes:
+def _worker_token(run_token: bytes, key: str) -> bytes:
     """Derive a worker's token, so that a follower cannot enter another worker that has reused its leader's port."""
     return hmac.digest(run_token, key.encode(), "sha256")
