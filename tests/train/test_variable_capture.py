@@ -8,6 +8,7 @@ import importlib
 import itertools
 import shutil
 import sys
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.log import notice
+from paceline.model.serialization import state_dicts
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.resume import variable_capture
 from tests.train.test_resume import numbers
@@ -179,3 +181,31 @@ def test_state_that_cannot_be_restored_warns(capsys: pytest.CaptureFixture[str])
     for text in ("slotted (Slotted)", "counter (count)", "history (list)", "late cannot be restored"):
         assert text in warnings
     assert warnings.count("worker.keep") == 4
+
+
+def test_containers_that_another_thread_changes_can_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python may switch threads at any call, so each call that looks at an element here adds to the containers."""
+    shared: dict[str, Any] = {"dict": {"first": np.zeros(1), "second": np.zeros(1)}, "set": {(0,), (1,)}}
+    shared["deque"] = deque([[0], [1]])
+    added = itertools.count(2)
+
+    def growing(function: Any) -> Any:
+        def call(*args: Any) -> Any:
+            number = next(added)
+            shared["dict"][str(number)] = number
+            shared["set"].add(number)
+            shared["deque"].append(number)
+            return function(*args)
+
+        return call
+
+    for name in ("_is_buffer", "_fingerprint"):
+        monkeypatch.setattr(variable_capture, name, growing(getattr(variable_capture, name)))
+    monkeypatch.setattr(state_dicts, "is_storable", growing(state_dicts.is_storable))
+
+    for container in shared.values():
+        length = len(container)
+        assert variable_capture._summary(container) == (length, [])
+        assert variable_capture._fingerprint(container)[0] is type(container)
+    keys = list(shared["dict"])
+    assert list(state_dicts.EncodedState(shared["dict"], "shared").tree) == keys

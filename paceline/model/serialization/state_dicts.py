@@ -20,6 +20,11 @@ from paceline.model.scratch import offload
 from paceline.model.serialization import tensor_writer
 from paceline.model.tensor_bytes import as_bytes, dtype_name
 
+
+def _pairs(mapping: Any) -> list[list[Any]]:
+    return list(map(list, mapping.items()))  # This loop runs in C, where no thread of the script can change the dict.
+
+
 KINDS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     tuple: (list, tuple),
     set: (list, set),
@@ -28,9 +33,9 @@ KINDS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     complex: (lambda value: [value.real, value.imag], lambda parts: complex(*parts)),
     torch.Size: (list, torch.Size),
     deque: (lambda value: [list(value), value.maxlen], lambda parts: deque(*parts)),
-    dict: (lambda value: [list(pair) for pair in value.items()], dict),
-    OrderedDict: (lambda value: [list(pair) for pair in value.items()], OrderedDict),
-    Counter: (lambda value: [list(pair) for pair in value.items()], lambda pairs: Counter(dict(pairs))),
+    dict: (_pairs, dict),
+    OrderedDict: (_pairs, OrderedDict),
+    Counter: (_pairs, lambda pairs: Counter(dict(pairs))),
 }
 """Types that JSON lacks, with functions that convert them to and from lists."""
 
@@ -66,6 +71,8 @@ class EncodedState:
             return value
         if kind is list:
             return [self._encode(item, f"{name}.{index}") for index, item in enumerate(value)]
+        if kind is dict:
+            value = value.copy()  # A thread of the script may change it during the loops below.
         if kind is dict and all(type(key) is str for key in value) and KIND not in value:
             return {key: self._encode(item, f"{name}.{key}") for key, item in value.items()}
         if kind in KINDS:

@@ -316,7 +316,7 @@ def _summary(thing: Any) -> Any:
     """Return plain data that usually changes with a value that cannot be saved, or None if it needs no warning."""
     kind = type(thing)
     if kind in LISTS | DICTS:
-        return len(thing), [version_of(item) for item in itertools.islice(_items(thing), 100) if _is_buffer(item)]
+        return len(thing), [version_of(item) for item in _first_items(thing) if _is_buffer(item)]
     if issubclass(kind, Tensor):
         return version_of(thing) if _is_buffer(thing) else None
     if kind is np.ndarray:
@@ -334,16 +334,18 @@ def _summary(thing: Any) -> Any:
     return None
 
 
-def _items(container: Any) -> Any:
-    return container.values() if type(container) in DICTS else container
+def _first_items(container: Any) -> list[Any]:
+    items = container.values() if type(container) in DICTS else container
+    return list(itertools.islice(items, 100))
 
 
 def _is_buffer(thing: Any) -> bool:
     return type(thing) is Tensor and not thing.requires_grad and not thing.is_inference()
 
 
-def _elements(thing: Any) -> Any:
-    return [*thing.keys(), *thing.values()] if type(thing) in DICTS else thing
+def _elements(thing: Any) -> list[Any]:
+    """Return a copy, because a loop over the container itself would raise if a thread of the script changed it."""
+    return [*thing.keys(), *thing.values()] if type(thing) in DICTS else list(thing)
 
 
 def _size(thing: Any, counts_bytes: bool = True) -> float:
