@@ -1,8 +1,18 @@
-"""Run the consistency policy of one optimizer group, and attach the workers' step metadata to its decisions."""
+"""Run the consistency policy for one optimizer, and attach the workers' step metadata to its decisions.
+
+A *contribution* is one worker's gradient for one step. The *policy*, such as synchronous or asynchronous SGD, decides
+which contributions are averaged into an *update* (an optimizer step), and when each worker is *released* to start its
+next step. The *version* counts the updates. Each of the script's optimizers has its own `Rounds` in the coordinator.
+
+A policy knows only a contribution's id, version and weight. The rest, such as its batches and hyperparameters, is in
+the worker's `Announce` message, which `Rounds` keeps until the policy has decided. `coordinator/updates.py` calls
+`complete` when a contribution has fully arrived, and carries out the `Outcome`s that come back.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from paceline.policies import core
 from paceline.policies.core import Contribution, Key, Policy
@@ -44,22 +54,40 @@ class Released:
 
 
 Outcome = Updated | Dropped | Deferred | Released | core.Wake
+"""A decision of the policy. `Wake` asks for the timer of a grace period, in which an update waits for stragglers."""
+
+
+class Receipt(NamedTuple):
+    """What became of a worker's contribution: its staleness in updates, or the reason for which it was discarded."""
+
+    staleness: int = 0
+    discarded: str = ""
+
+
+NO_RECEIPT = Receipt()
 
 
 @dataclass(slots=True)
 class Rounds:
-    """The policy state of one optimizer group. `last_step` holds each worker's latest complete step, and
-    `last_outcomes` its staleness and discard reason until the worker is released."""
+    """One optimizer's policy with its state, and what the coordinator must remember about each contribution.
+
+    A contribution's `Key` is (worker, incarnation, optimizer index, step). The incarnation tells apart successive
+    workers with the same rank.
+    """
 
     optimizer_index: int
     policy: Policy
     state: core.State = field(init=False)
     announced: dict[Key, m.Announce] = field(default_factory=dict)
+    """The complete contributions that the policy has neither used nor discarded yet."""
     last_step: dict[int, int] = field(default_factory=dict)
-    last_outcomes: dict[int, tuple[int, str]] = field(default_factory=dict)
+    """The step of each worker's latest complete contribution."""
+    receipts: dict[int, Receipt] = field(default_factory=dict)
+    """What each worker's next release will tell it."""
     deferred: set[Key] = field(default_factory=set)
+    """The late contributions that the next update will use."""
     awaited: dict[int, int] = field(default_factory=dict)
-    """The base version of the contribution on which each worker last blocked."""
+    """The version from which each worker computed the contribution that it last reported to be blocked on."""
 
     def __post_init__(self) -> None:
         self.state = self.policy.initial()
@@ -81,61 +109,91 @@ class Rounds:
     def leave(self, worker: int) -> list[Outcome]:
         """Remove a worker and drop its pending contributions, except for deferred ones."""
         outcomes = self.step(core.Left(worker))
-        for key in [key for key in self.announced if key[0] == worker and key not in self.deferred]:
-            del self.announced[key]
+        for key in list(self.announced):
+            if key[0] == worker and key not in self.deferred:
+                del self.announced[key]
         return outcomes
 
     def is_new(self, key: Key) -> bool:
         """Return False for a duplicate of a contribution that is already complete."""
-        return key[3] > self.last_step.get(key[0], -1)
+        worker, _, _, step = key
+        return step > self.last_step.get(worker, -1)
 
     def complete(self, key: Key, announce: m.Announce, weight: float) -> list[Outcome]:
-        """Pass a complete contribution to the policy."""
+        """Pass a complete contribution to the policy. `weight` counts its examples or tokens, and 0 discards it."""
         worker, incarnation, optimizer_index, step = key
         self.announced[key] = announce
         self.last_step[worker] = step
-        outcomes = self.step(
-            core.Arrived(Contribution(worker, incarnation, step, announce.version, weight, optimizer_index))
+        contribution = Contribution(
+            worker=worker,
+            incarnation=incarnation,
+            step=step,
+            version=announce.version,
+            weight=weight,
+            part=optimizer_index,
         )
+        outcomes = self.step(core.Arrived(contribution))
+        # The worker may have reported that it is blocked while its gradient was still on the way.
         return outcomes + self._end_grace_if_blocked(worker)
 
     def await_release(self, worker: int, version: int) -> list[Outcome]:
-        """Record that a worker is blocked on its contribution, which ends the grace period."""
+        """Record that a worker, which went on computing after it sent its contribution, now needs the result.
+
+        This ends the grace period, because any further wait for stragglers would keep this worker idle.
+        """
         self.awaited[worker] = version
         return self._end_grace_if_blocked(worker)
 
     def _end_grace_if_blocked(self, worker: int) -> list[Outcome]:
-        is_here = worker in self.state.pending and self.awaited.get(worker) == self.version
-        return self.step(core.Due(self.version)) if is_here else []
+        is_blocked_on_next_update = worker in self.state.pending and self.awaited.get(worker) == self.version
+        if not is_blocked_on_next_update:
+            return []
+        return self.step(core.Due(self.version))
 
     def step(self, event: core.Event) -> list[Outcome]:
         """Pass an event to the policy and return its decisions."""
         outcomes: list[Outcome] = []
         for action in self.policy.step(self.state, event):
             match action:
-                case core.Update(_, terms):
-                    for term in terms:
-                        self.last_outcomes[term.contribution.worker] = (term.staleness, "")
-                    announced = {key: self.announced.pop(key) for key in [term.contribution.key for term in terms]}
-                    deferred, self.deferred = frozenset(self.deferred), set()
-                    outcomes.append(Updated(action, announced, {}, deferred))
+                case core.Update():
+                    outcomes.append(self._on_update(action))
                 case core.Discard(contribution, reason):
-                    self.last_outcomes[contribution.worker] = (0, reason)
+                    self.receipts[contribution.worker] = Receipt(discarded=reason)
                     outcomes.append(Dropped(contribution, reason, self.announced.pop(contribution.key, None)))
                 case core.Defer(contribution, staleness):
-                    self.last_outcomes[contribution.worker] = (staleness, "")
+                    self.receipts[contribution.worker] = Receipt(staleness)
                     self.deferred.add(contribution.key)
                     outcomes.append(Deferred(contribution.worker, self.announced[contribution.key]))
                 case core.Wake():
                     outcomes.append(action)
                 case core.Release(worker, version):
-                    staleness, reason = self.last_outcomes.pop(worker, (0, ""))
-                    release = m.Release(
-                        self.last_step[worker], version, staleness, reason, optimizer_index=self.optimizer_index
-                    )
-                    match outcomes[-1:]:
-                        case [Updated(released=released) | Released(released)]:
-                            released[worker] = release
-                        case _:
-                            outcomes.append(Released({worker: release}))
+                    self._add_release(outcomes, worker, version)
         return outcomes
+
+    def _on_update(self, update: core.Update) -> Updated:
+        announced: dict[Key, m.Announce] = {}
+        for term in update.terms:
+            key = term.contribution.key
+            announced[key] = self.announced.pop(key)
+            self.receipts[term.contribution.worker] = Receipt(term.staleness)
+        deferred = frozenset(self.deferred)
+        self.deferred = set()
+        return Updated(update, announced, released={}, deferred=deferred)
+
+    def _add_release(self, outcomes: list[Outcome], worker: int, version: int) -> None:
+        """Add a release to the update or the releases just before it, or else as an outcome of its own.
+
+        The servers then know the recipients of an update, and send them each part of the weights as soon as it is done.
+        """
+        receipt = self.receipts.pop(worker, NO_RECEIPT)
+        release = m.Release(
+            step=self.last_step[worker],
+            version=version,
+            staleness=receipt.staleness,
+            discarded=receipt.discarded,
+            optimizer_index=self.optimizer_index,
+        )
+        if outcomes and isinstance(outcomes[-1], (Updated, Released)):
+            outcomes[-1].released[worker] = release
+        else:
+            outcomes.append(Released({worker: release}))

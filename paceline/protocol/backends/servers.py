@@ -1,4 +1,17 @@
-"""The coordinator's side of the parameter-server and shared-memory backends."""
+"""The coordinator's side of the parameter-server and shared-memory backends.
+
+Each server holds a *shard* of the weights and optimizer state, in pieces called *chunks*. The coordinator sees no
+tensors. It gives all shards the same commands in the same order, so that they make the same updates. In one step:
+
+1. A worker pushes its gradient (its *contribution*) to the shards, and sends the metadata here: `announce`.
+2. Each shard reports that it has *staged* its chunks, which means that it holds them without applying them: `staged`.
+   These messages arrive in any order. The call that brings the last one returns `Completed`.
+3. Once the run's policy has chosen contributions to average, `coordinator/updates.py` calls `update`. That tells the
+   shards to step the optimizer and send the new weights, and *releases* the workers to start their next step.
+4. To clip by norm, the update first waits in the `CommandQueue` until every shard has sent its `partial_norm`.
+
+`CoordinatorBackend` describes the methods that are overridden here.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +31,7 @@ from paceline.protocol.rounds import Updated
 
 @dataclass(frozen=True, slots=True)
 class ClippedUpdate:
-    """An update, with its releases, that has to wait for the gradient norm."""
+    """An update that has to wait for the gradient norm. Its releases wait too, because they tell workers the norm."""
 
     update: m.Update
     max_norm: float
@@ -27,11 +40,12 @@ class ClippedUpdate:
 
 @dataclass(slots=True)
 class CommandQueue:
-    """Commands that are held back. While a norm is being computed, `norms` holds the squared norms by shard."""
+    """Keeps the shards' commands in order: while a `ClippedUpdate` waits for its norm, all later commands wait too."""
 
     servers: int
     waiting: deque[m.Message | ClippedUpdate] = field(default_factory=deque)
-    norms: dict[int, float] | None = None
+    squared_norms: dict[int, float] | None = None
+    """The shards' answers so far for the update at the front of `waiting`, or None if no norm is being computed."""
 
     def add(self, command: m.Message | ClippedUpdate) -> list[m.Message]:
         """Append a command, and return the commands that can be sent now."""
@@ -39,19 +53,27 @@ class CommandQueue:
         return self._drain()
 
     def partial_norm(self, shard: int, message: m.PartialNorm) -> tuple[list[m.Message], dict[int, m.Release]]:
-        """Record a shard's norm. After the last, clip like `clip_grad_norm_` and return the unblocked messages."""
-        clip = self.waiting[0] if self.norms is not None else None
-        if self.norms is None or not isinstance(clip, ClippedUpdate):
+        """Record a shard's norm. After the last, clip like `clip_grad_norm_`.
+
+        Returns:
+            The commands and the releases that can be sent now.
+        """
+        if self.squared_norms is None:
             return [], {}
-        if (message.version, message.optimizer_index) != (clip.update.version, clip.update.optimizer_index):
+        clipped = self.waiting[0]
+        if not isinstance(clipped, ClippedUpdate):
             return [], {}
-        self.norms[shard] = message.squared_norm
-        if len(self.norms) < self.servers:
+        update = clipped.update
+        if message.version != update.version or message.optimizer_index != update.optimizer_index:
             return [], {}
-        norm = sum(self.norms[index] for index in sorted(self.norms)) ** 0.5
-        self.norms = None
-        self.waiting[0] = msgspec.structs.replace(clip.update, grad_scale=clip_factor(clip.max_norm, norm))
-        releases = {rank: msgspec.structs.replace(release, norm=norm) for rank, release in clip.releases.items()}
+        self.squared_norms[shard] = message.squared_norm
+        if len(self.squared_norms) < self.servers:
+            return [], {}
+        # The sum is taken in the order of the shards, so that its rounding does not depend on who answered first.
+        norm = sum(self.squared_norms[index] for index in sorted(self.squared_norms)) ** 0.5
+        self.squared_norms = None
+        self.waiting[0] = msgspec.structs.replace(update, grad_scale=clip_factor(clipped.max_norm, norm))
+        releases = {rank: msgspec.structs.replace(release, norm=norm) for rank, release in clipped.releases.items()}
         return self._drain(), releases
 
     def forget(self, rank: int) -> None:
@@ -61,11 +83,12 @@ class CommandQueue:
                 command.releases.pop(rank, None)
 
     def _drain(self) -> list[m.Message]:
+        """Take the commands up to the next `ClippedUpdate`, which stays in the queue and asks for its norm."""
         commands: list[m.Message] = []
-        while self.waiting and self.norms is None:
+        while self.waiting and self.squared_norms is None:
             command = self.waiting[0]
             if isinstance(command, ClippedUpdate):
-                self.norms = {}
+                self.squared_norms = {}
                 update = command.update
                 commands.append(m.ComputeNorm(update.version, update.terms, update.optimizer_index))
             else:
@@ -78,20 +101,27 @@ class CommandQueue:
 class ServerBackend(CoordinatorBackend):
     """Parameter servers: a contribution is complete once it is announced and every shard has staged its chunks.
 
-    `shards_per_optimizer` ignores frozen chunks. See `m.Update` for `remember` and `together`.
+    A contribution's `Key` is (worker, incarnation, optimizer index, step). The incarnation tells apart successive
+    workers with the same rank.
     """
 
     servers: int
     shards_per_optimizer: Sequence[int]
+    """The number of shards that get a part of each optimizer's gradients. Frozen chunks do not count."""
     remember: bool = False
+    """Whether shards keep the weights that they send to each worker, to correct its stale gradient later."""
     together: int = 1
+    """To save messages, a shard reports its staged contributions only once it has this many."""
     announced: dict[Key, m.Announce] = field(default_factory=dict)
+    """The announcements of the contributions that are not complete yet."""
     staged_on: dict[Key, dict[int, int]] = field(default_factory=dict)
-    """For each contribution, the shards that have staged it and their counts of chunks pushed again."""
+    """For each contribution, the shards that have staged it, each with the number of resent chunks that it has got."""
     commands: CommandQueue = field(init=False)
 
     def __post_init__(self) -> None:
         self.commands = CommandQueue(self.servers)
+
+    # Contributions ----------------------------------------------------------------------------------------------------
 
     def announce(self, key: Key, announce: m.Announce) -> Sequence[RoundEvent]:
         self.announced[key] = announce
@@ -101,30 +131,42 @@ class ServerBackend(CoordinatorBackend):
         self, shard: int, contributions: Iterable[tuple[Key, int]], is_awaited: Callable[[Key], bool]
     ) -> list[Completed]:
         completed = []
-        for key, redone in contributions:
-            held = self.staged_on.get(key)
-            if held is None:
-                if not is_awaited(key):
+        for key, resent in contributions:
+            if key not in self.staged_on:
+                if not is_awaited(key):  # The worker has left, or the contribution is already complete.
                     continue
-                held = self.staged_on[key] = {}
-            if redone >= held.get(shard, 0):
-                held[shard] = redone
-            if len(held) == self.shards_per_optimizer[key[2]]:
+                self.staged_on[key] = {}
+            resent_by_shard = self.staged_on[key]
+            # A shard reports a contribution again after resent chunks. The highest count is the latest.
+            if resent >= resent_by_shard.get(shard, 0):
+                resent_by_shard[shard] = resent
+            _, _, optimizer_index, _ = key
+            if len(resent_by_shard) == self.shards_per_optimizer[optimizer_index]:
                 completed += self._pop_if_complete(key)
         return completed
 
     def _pop_if_complete(self, key: Key) -> list[Completed]:
-        """Complete a contribution once the shards' counts of repeated pushes match its announcement."""
-        announce, held = self.announced.get(key), self.staged_on.get(key, {})
+        announce = self.announced.get(key)
         if announce is None:
             return []
-        if announce.pushed:
-            redone = {shard: count for shard, count in held.items() if count}
-            if len(held) < self.shards_per_optimizer[key[2]] or redone != announce.redone:
-                return []
+        # An empty or non-finite gradient is not pushed, so its announcement alone completes it.
+        if announce.pushed and not self._is_staged_everywhere(key, announce):
+            return []
         self.staged_on.pop(key, None)
         del self.announced[key]
         return [Completed(key, announce)]
+
+    def _is_staged_everywhere(self, key: Key, announce: m.Announce) -> bool:
+        """Return whether all shards hold the final gradient.
+
+        A worker pushes chunks during the backward pass, and resends those that its script changes before the step. The
+        announcement counts them. A shard with a lower count still holds an outdated chunk.
+        """
+        _, _, optimizer_index, _ = key
+        resent_by_shard = self.staged_on.get(key, {})
+        if len(resent_by_shard) < self.shards_per_optimizer[optimizer_index]:
+            return False
+        return announce.redone == {shard: count for shard, count in resent_by_shard.items() if count}
 
     def flush_staged(self) -> list[Action]:
         if self.together == 1:
@@ -132,13 +174,26 @@ class ServerBackend(CoordinatorBackend):
         self.together = 1
         return self.command(m.FlushStaged())
 
+    def drop(self, key: Key) -> list[Action]:
+        return self.command(m.DropGradient(key))
+
+    def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
+        self.announced = {key: announce for key, announce in self.announced.items() if key[0] != rank}
+        self.staged_on = {key: shards for key, shards in self.staged_on.items() if key[0] != rank}
+        self.commands.forget(rank)
+        return self.command(m.ForgetWorker(rank, incarnation, but))
+
+    # Updates ----------------------------------------------------------------------------------------------------------
+
     def update(
         self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
     ) -> list[Action]:
         """Apply an update with the hyperparameters of the contribution that has the highest step."""
-        furthest = updated.announced[max(updated.announced, key=lambda key: (key[3], -key[0]))]
-        current = {rank: release for rank, release in releases.items() if not release.everything}
-        stale = {rank: release for rank, release in releases.items() if release.everything}
+        furthest = updated.announced[max(updated.announced, key=_step_then_lowest_rank)]
+        # The update itself streams the changed chunks to most workers. After a script has edited the model, a worker
+        # needs `everything`, including frozen weights and other optimizers' weights, and gets it by a second command.
+        streamed = {rank: release for rank, release in releases.items() if not release.everything}
+        need_everything = {rank: release for rank, release in releases.items() if release.everything}
         update = m.Update(
             version=updated.update.version,
             terms=tuple((term.contribution.key, term.coefficient, term.lam) for term in updated.update.terms),
@@ -147,58 +202,60 @@ class ServerBackend(CoordinatorBackend):
             max_value=furthest.max_value,
             table_lrs=furthest.table_lrs,
             optimizer_index=optimizer_index,
-            to=tuple(current),
+            to=tuple(streamed),
             remember=self.remember,
             together=together,
         )
         self.together = together
         if furthest.max_norm is None:
-            return self.command(update) + send_each(current) + self.release(stale)
-        return self.command(ClippedUpdate(update, furthest.max_norm, dict(releases))) + self._send(stale)
+            return self.command(update) + send_each(streamed) + self.release(need_everything)
+        clipped = ClippedUpdate(update, furthest.max_norm, dict(releases))  # `partial_norm` sends the releases.
+        return self.command(clipped) + self._send_released_weights(need_everything)
 
     def partial_norm(self, shard: int, reduced: m.PartialNorm) -> list[Action]:
         commands, releases = self.commands.partial_norm(shard, reduced)
         return self._to_shards(commands) + send_each(releases)
 
-    def drop(self, key: Key) -> list[Action]:
-        return self.command(m.DropGradient(key))
-
     def release(self, releases: Mapping[int, m.Release]) -> list[Action]:
-        return self._send(releases) + send_each(releases)
+        return self._send_released_weights(releases) + send_each(releases)
 
-    def _send(self, releases: Mapping[int, m.Release]) -> list[Action]:
-        """Tell the shards to send the weights that these releases refer to."""
+    def _send_released_weights(self, releases: Mapping[int, m.Release]) -> list[Action]:
+        """Tell the shards to send the weights that these releases refer to, which all come from one decision."""
         out: list[Action] = []
         for everything in (False, True):
-            if ranks := tuple(rank for rank, release in releases.items() if release.everything == everything):
-                release = releases[ranks[0]]
-                versions = (
-                    dict(enumerate(release.versions)) if everything else {release.optimizer_index: release.version}
-                )
-                out += self.command(m.SendWeights(ranks, versions, everything, self.remember))
+            ranks = tuple(rank for rank, release in releases.items() if release.everything == everything)
+            if not ranks:
+                continue
+            first = releases[ranks[0]]
+            versions = dict(enumerate(first.versions)) if everything else {first.optimizer_index: first.version}
+            out += self.command(m.SendWeights(ranks, versions, everything, self.remember))
         return out
-
-    def command(self, command: m.Message | ClippedUpdate) -> list[Action]:
-        return self._to_shards(self.commands.add(command))
 
     def send_weights(self, ranks: Iterable[int], versions: tuple[int, ...], everything: bool) -> list[Action]:
         return self.command(m.SendWeights(tuple(ranks), dict(enumerate(versions)), everything, self.remember))
 
-    def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
-        self.announced = {key: announce for key, announce in self.announced.items() if key[0] != rank}
-        self.staged_on = {key: held for key, held in self.staged_on.items() if key[0] != rank}
-        self.commands.forget(rank)
-        return self.command(m.ForgetWorker(rank, incarnation, but))
+    def command(self, command: m.Message | ClippedUpdate) -> list[Action]:
+        return self._to_shards(self.commands.add(command))
 
     def _to_shards(self, commands: list[m.Message]) -> list[Action]:
         return [SendTo(("server", index), command) for command in commands for index in range(self.servers)]
 
 
+def _step_then_lowest_rank(key: Key) -> tuple[int, int]:
+    worker, _, _, step = key
+    return step, -worker
+
+
 @dataclass(slots=True)
 class SharedMemoryBackend(ServerBackend):
-    """Workers update one model in shared memory, so a contribution is already applied when it is announced."""
+    """Workers update one model in shared memory, so a contribution is already applied when it is announced.
+
+    The shards only provide that memory and save it. For a checkpoint, the workers are *halted* while the shards copy
+    it. The calls come in this order: `halt`, `halted` for each worker, and `snapshot_taken`.
+    """
 
     updates: Counter[int] = field(default_factory=Counter)
+    """The number of steps that all workers together have taken with each optimizer."""
     halts: dict[int, bool] = field(default_factory=dict)
     """The workers that were told to halt, and whether each has acknowledged it."""
 
@@ -206,6 +263,7 @@ class SharedMemoryBackend(ServerBackend):
         self.updates = Counter(dict(enumerate(versions)))
 
     def announce(self, key: Key, announce: m.Announce) -> list[RoundEvent]:
+        """Give the contribution the current version, because workers of this backend do not track versions."""
         version = self.updates[announce.optimizer_index]
         self.updates[announce.optimizer_index] += 1
         return [Completed(key, msgspec.structs.replace(announce, version=version))]
@@ -216,15 +274,16 @@ class SharedMemoryBackend(ServerBackend):
         return self.release(releases)
 
     def release(self, releases: Mapping[int, m.Release]) -> list[Action]:
+        """Send only the releases that stop training. A worker of this backend does not wait to be released."""
         return send_each({rank: release for rank, release in releases.items() if release.stop})
 
     @property
     def can_admit(self) -> bool:
-        return not self.halts
+        return not self.halts  # A new worker would write to the model while the shards copy it.
 
     def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
         self.halts.pop(rank, None)
-        return ServerBackend.retire(self, rank, incarnation, but)
+        return ServerBackend.retire(self, rank, incarnation, but)  # A bare `super()` fails in a dataclass with slots.
 
     def checkpoint_writers(self, workers: Iterable[int]) -> set[int]:
         return set(self.halts or workers)
@@ -244,5 +303,6 @@ class SharedMemoryBackend(ServerBackend):
             self.halts[rank] = True
 
     def snapshot_taken(self) -> list[Action]:
-        halted, self.halts = self.halts, {}
+        halted = self.halts
+        self.halts = {}
         return broadcast(halted, m.Halt(over=True))

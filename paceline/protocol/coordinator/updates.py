@@ -1,4 +1,15 @@
-"""Carry out the decisions of the policies and the batch dispatcher."""
+"""Carry out the decisions of the policies and the batch dispatcher. This is the coordinator's part of a training step.
+
+The *dispatcher* assigns batches to workers. Each optimizer's *policy*, which runs in a `Rounds`, decides when the
+workers' gradients (*contributions*) form an *update*, and when a worker is *released* to start its next step. The
+*backend* turns these decisions into messages, for example to parameter servers.
+
+`training.py` calls `dispatch` when a worker asks for a batch, and `feed_policy` when its contribution has arrived. Like
+all of the coordinator, this code does no I/O: it returns actions, which the caller performs in order.
+
+An *edit* is a change that a script makes to the weights or optimizer state outside `optimizer.step()`. All workers run
+that statement, but it must take effect only once.
+"""
 
 from __future__ import annotations
 
@@ -24,140 +35,161 @@ from paceline.protocol.rounds import Deferred, Dropped, Outcome, Released, Round
 
 @dataclass(slots=True)
 class UpdateLoop:
-    """Connects the policies and the dispatcher, which feed each other: an update settles batches, and a worker without
-    a batch is paused in every policy, which can trigger an update. Updates wait only for workers that are not paused.
+    """Connects the policies and the dispatcher, which feed each other.
+
+    An update *settles* its batches: the dispatcher learns that they are used, and may end the epoch. A worker that
+    finds no batch is paused in every policy. That can trigger an update, because updates do not wait for it.
     """
 
     rounds: Sequence[Rounds]
+    """The policy of each optimizer."""
     epochs: Epochs
+    """The dispatcher."""
     backend: CoordinatorBackend
     checkpoints: CheckpointTracker
     tuner: Autotuner | None
-    workers: dict[int, m.GroupMember] = field(default_factory=dict)  # including those that await admission
-    stalled: set[int] = field(default_factory=set)  # workers blocked on a batch request
+    """With `preset = "auto"`, chooses how often the workers synchronise."""
+    workers: dict[int, m.GroupMember] = field(default_factory=dict)
+    """The workers by rank, including those that await admission."""
+    stalled: set[int] = field(default_factory=set)
+    """The workers that are blocked on a request for a batch."""
     edits: EditTracker = field(default_factory=EditTracker)
     progress: ProgressBoard = field(default_factory=ProgressBoard)
     layers: LayerGathers = field(default_factory=LayerGathers)
+    """The workers that wait for each other inside a step, as in `SyncBatchNorm`."""
     stopping: bool = False
-    optimizer_order: list[int] = field(default_factory=list)  # optimizer groups, in the order of their first update
+    """Whether a worker has asked to end training."""
+    optimizer_order: list[int] = field(default_factory=list)
+    """With several optimizers, their indices in the order of their first update."""
     last_optimizer: int = 0
+    """The optimizer of the latest update."""
 
     @property
     def versions(self) -> tuple[int, ...]:
+        """The number of updates of each optimizer."""
         return tuple(rounds.version for rounds in self.rounds)
 
+    # The policies -----------------------------------------------------------------------------------------------------
+
     def feed_policy(self, optimizer_index: int, *events: Completed | core.Event) -> list[Action]:
-        """Pass events to one optimizer group's policy, and carry out its decisions."""
-        rounds, out = self.rounds[optimizer_index], list[Action]()
+        """Pass events to one optimizer's policy, and carry out its decisions."""
+        rounds = self.rounds[optimizer_index]
+        out: list[Action] = []
         for event in events:
-            match event:
-                case Completed(key, announce):
-                    weight = announce.weight if announce.pushed else 0.0
-                    out += [] if announce.pushed else self.backend.flush_staged()
-                    if announce.changed and self.edits.is_late(key[0]):
-                        weight = 0.0  # this late joiner's script reloaded the initial weights and computed from those
-                    out += self.apply(rounds, rounds.complete(key, announce, weight))
-                case _:
-                    out += self.apply(rounds, rounds.step(event))
+            if isinstance(event, Completed):
+                out += self._on_completed(rounds, event)
+            else:
+                out += self.apply(rounds, rounds.step(event))
         return out
 
-    def apply(self, rounds: Rounds, outcomes: list[Outcome]) -> list[Action]:
-        """Carry out a policy's decisions. Batches are settled last, because that can trigger further decisions."""
+    def _on_completed(self, rounds: Rounds, completed: Completed) -> list[Action]:
+        """Give the policy a contribution that has fully arrived. One that must not be used gets the weight 0."""
+        announce = completed.announce
+        worker = completed.key[0]
+        weight = announce.weight
         out: list[Action] = []
-        settled: list[batches.Settle] = []
+        if not announce.pushed:
+            # The gradient was empty or not finite, and was not sent. The servers must not wait for it to report others.
+            weight = 0.0
+            out += self.backend.flush_staged()
+        if announce.changed and self.edits.is_late(worker):
+            weight = 0.0  # This late joiner's script has reloaded the initial weights, and computed from those.
+        return out + self.apply(rounds, rounds.complete(completed.key, announce, weight))
+
+    def apply(self, rounds: Rounds, outcomes: list[Outcome]) -> list[Action]:
+        """Carry out a policy's decisions."""
+        out: list[Action] = []
+        to_settle: list[batches.Settle] = []
         for outcome in outcomes:
             match outcome:
-                case Updated(_, announced):
+                case Updated():
                     out += self._on_update(rounds, outcome)
-                    settled += [batches.Settle(key[0], each.grants, "used") for key, each in announced.items()]
+                    for key, used in outcome.announced.items():
+                        to_settle.append(batches.Settle(key[0], used.grants, "used"))
                 case Dropped(contribution, reason, announce):
                     worker = contribution.worker
                     row = {"worker": worker, "step": contribution.step, "weight": contribution.weight, "reason": reason}
-                    out += [LogEvent("discard", row), *self.backend.drop(contribution.key)]
+                    out.append(LogEvent("discard", row))
+                    out += self.backend.drop(contribution.key)
+                    # The dispatcher takes back the batches of a worker that has left when it removes that worker.
                     if announce is not None and reason != core.LEFT:
                         out += self._settle_edits(worker, announce)
-                        skip = reason == core.NO_WEIGHT and not announce.pushed
-                        settled.append(batches.Settle(worker, announce.grants, "skipped" if skip else "returned"))
+                        # A batch that gave no usable gradient is not tried again. After other discards, it is.
+                        is_skipped = reason == core.NO_WEIGHT and not announce.pushed
+                        to_settle.append(
+                            batches.Settle(worker, announce.grants, "skipped" if is_skipped else "returned")
+                        )
                 case Deferred(worker, announce):
                     out += self._settle_edits(worker, announce)
-                    settled.append(batches.Settle(worker, announce.grants, "deferred"))
+                    to_settle.append(batches.Settle(worker, announce.grants, "deferred"))
                 case Released(released):
                     out += self.backend.release(self._finalise(released))
                 case core.Wake(after_s, version):
                     out.append(SetTimer(after_s, m.GraceExpired(rounds.optimizer_index, version)))
-        return out + [action for settle in settled for action in self.dispatch(settle)]
-
-    def dispatch(self, event: batches.Event) -> list[Action]:
-        """Pass an event to the batch dispatcher, and carry out its decisions."""
-        out: list[Action] = []
-        for action in self.epochs.step(event):
-            match action:
-                case core.Paused(worker):
-                    out += self.backend.flush_staged() + self._feed_all(action) + self.backend.pause(worker)
-                case core.Resumed(worker):
-                    out += self._feed_all(action)
-                    self.backend.resume(worker)
-                case SendTo((_, worker), m.Batch() | m.EpochOver() as reply) if worker in self.stalled:
-                    self.stalled.discard(worker)
-                    if isinstance(reply, m.EpochOver):  # an all-reduce in progress may still need its zeros
-                        out += self.backend.pause(worker)
-                        self.backend.resume(worker)
-                    sends, sent = self.send_weights(worker)  # now, before other workers resume and change them
-                    out += [*sends, SendTo(("worker", worker), msgspec.structs.replace(reply, now=sent))]
-                case LogEvent("epoch"):
-                    self.edits.end_epoch()
-                    out += [*self.backend.end_epoch(), action]
-                case _:
-                    out.append(action)
+        # Batches are settled last, because that can trigger further decisions, which must follow the ones above.
+        for settle in to_settle:
+            out += self.dispatch(settle)
         return out
 
-    def send_weights(self, rank: int) -> tuple[list[Action], m.WeightsSent]:
-        """Return the commands that send a worker the latest weights, and the message that tells it to expect them."""
-        sent = m.WeightsSent(self.versions, self.edits.pop_stale(rank))
-        return self.backend.send_weights([rank], sent.versions, sent.everything), sent
-
-    def resolve_edit(self, worker: int) -> list[Action]:
-        """Apply a worker's model edit, or drop it if another worker has already made it."""
-        has_warned = self.edits.saw_late_edit
-        out = self.backend.command(m.ResolveEdit(worker, self.edits.accept(worker)))
-        return out + ([notice(LATE_EDIT_WARNING)] if self.edits.saw_late_edit and not has_warned else [])
-
-    def _feed_all(self, event: core.Event) -> list[Action]:
-        return [action for rounds in self.rounds for action in self.feed_policy(rounds.optimizer_index, event)]
-
     def _on_update(self, rounds: Rounds, updated: Updated) -> list[Action]:
-        update, announced, dispatcher = updated.update, updated.announced, self.epochs.dispatcher
-        rows = [(t.contribution.worker, t.contribution.step, t.contribution.weight, t.staleness) for t in update.terms]
-        fields: dict[str, Any] = {"version": update.version, "parts": rows, "lr_scale": update.lr_scale}
-        fields["ranges"] = [r for announce in announced.values() for r in batches.ranges(dispatcher, announce.grants)]
-        if any(each.examples not in (None, each.weight) for each in announced.values()):
-            terms = [announced[term.contribution.key] for term in update.terms]
-            fields["examples"] = [each.weight if each.examples is None else each.examples for each in terms]
-        if len(self.rounds) > 1:
-            fields["part"] = rounds.optimizer_index
-            self.optimizer_order += [] if rounds.optimizer_index in self.optimizer_order else [rounds.optimizer_index]
-        out: list[Action] = [LogEvent("update", fields)]
-        accepted = self.edits.accepted
-        for key, announce in sorted(announced.items(), key=lambda item: -item[1].step):  # the highest step's edit wins
-            out += [] if key in updated.deferred else self._settle_edits(key[0], announce)
-        if self.edits.accepted > accepted and rounds.policy.in_step and not self.edits.saw_missed_edit:
-            self.edits.saw_missed_edit = any(each.weight and not each.changed for each in announced.values())
-            out += [notice(MISSED_EDIT_WARNING)] if self.edits.saw_missed_edit else []
-        if self.tuner is not None and {key[0] for key in announced} == self.workers.keys():
+        """Have the backend apply an update and release its workers, and then see whether a checkpoint is due."""
+        optimizer_index = rounds.optimizer_index
+        has_several_optimizers = len(self.rounds) > 1
+        if has_several_optimizers and optimizer_index not in self.optimizer_order:
+            self.optimizer_order.append(optimizer_index)
+        out: list[Action] = [self._update_event(optimizer_index, updated)]
+
+        # The scripts made their edits before this step, so the edits must reach the weights before the update.
+        out += self._settle_edits_of_update(rounds, updated)
+
+        # The tuner's plan changes only at an update that all workers wait for, so that they all switch together.
+        contributors = {key[0] for key in updated.announced}
+        if self.tuner is not None and contributors == self.workers.keys():
             out += self.tuner.revise(self.workers, sum(self.versions))
-        # With several optimizers, shards must report every contribution, or a deadlock would go unnoticed.
-        together = rounds.contributions_needed if len(self.rounds) == 1 else 1
-        out += self.backend.update(rounds.optimizer_index, updated, self._finalise(updated.released), together)
-        self.last_optimizer = rounds.optimizer_index
-        self.progress.on_update(announced)
-        self.checkpoints.count_steps({key[0] for key in announced}, rounds.optimizer_index)
-        if self.checkpoints.on_update(sum(self.versions)):
+
+        # To save messages, servers report arrived contributions only once they have as many as the next update needs.
+        # With several optimizers they must report each one, or a deadlock would go unnoticed.
+        together = 1 if has_several_optimizers else rounds.contributions_needed
+        out += self.backend.update(optimizer_index, updated, self._finalise(updated.released), together)
+        self.last_optimizer = optimizer_index
+        self.progress.on_update(updated.announced)
+
+        self.checkpoints.count_steps(contributors, optimizer_index)
+        total_updates = sum(self.versions)
+        if self.checkpoints.on_update(total_updates):
             out += broadcast(self.workers, m.CheckpointDue(self.checkpoints.number))
-        return out + ([notice(text)] if (text := self.checkpoints.overdue_warning(sum(self.versions))) else [])
+        warning = self.checkpoints.overdue_warning(total_updates)
+        if warning:
+            out.append(notice(warning))
+        return out
+
+    def _update_event(self, optimizer_index: int, updated: Updated) -> LogEvent:
+        """Describe an update for the event log. Its batches must not be settled yet, or their ranges are forgotten."""
+        update = updated.update
+        parts = []
+        for term in update.terms:
+            contribution = term.contribution
+            parts.append((contribution.worker, contribution.step, contribution.weight, term.staleness))
+        ranges = []
+        for announce in updated.announced.values():
+            ranges += batches.ranges(self.epochs.dispatcher, announce.grants)
+        fields: dict[str, Any] = {
+            "version": update.version,
+            "parts": parts,
+            "lr_scale": update.lr_scale,
+            "ranges": ranges,
+        }
+        # A weight usually counts examples. They are listed separately only if it counts something else, such as tokens.
+        if any(each.examples not in (None, each.weight) for each in updated.announced.values()):
+            announces = [updated.announced[term.contribution.key] for term in update.terms]
+            fields["examples"] = [each.weight if each.examples is None else each.examples for each in announces]
+        if len(self.rounds) > 1:
+            fields["part"] = optimizer_index
+        return LogEvent("update", fields)
 
     def _finalise(self, releases: dict[int, m.Release]) -> dict[int, m.Release]:
         """Add what a policy cannot know: whether training stops, and which workers need all weights after an edit."""
-        self.layers.stepping.difference_update(releases)
+        self.layers.stepping.difference_update(releases)  # A released worker has finished its optimizer step.
         for rank in releases:
             if self.stopping:
                 releases[rank] = msgspec.structs.replace(releases[rank], stop=True)
@@ -165,8 +197,83 @@ class UpdateLoop:
                 releases[rank] = msgspec.structs.replace(releases[rank], everything=True, versions=self.versions)
         return releases
 
+    # The dispatcher ---------------------------------------------------------------------------------------------------
+
+    def dispatch(self, event: batches.Event) -> list[Action]:
+        """Pass an event to the batch dispatcher, and carry out its decisions."""
+        out: list[Action] = []
+        for action in self.epochs.step(event):
+            match action:
+                case core.Paused(worker):
+                    out += self.backend.flush_staged()  # The next update has one contribution fewer than expected.
+                    out += self._feed_all_policies(action)
+                    out += self.backend.pause(worker)
+                case core.Resumed(worker):
+                    out += self._feed_all_policies(action)
+                    self.backend.resume(worker)
+                case SendTo((_, worker), m.Batch() | m.EpochOver() as reply) if worker in self.stalled:
+                    out += self._answer_stalled(worker, reply)
+                case LogEvent("epoch"):
+                    self.edits.end_epoch()
+                    out += self.backend.end_epoch()
+                    out.append(action)
+                case _:
+                    out.append(action)
+        return out
+
+    def _feed_all_policies(self, event: core.Event) -> list[Action]:
+        out: list[Action] = []
+        for rounds in self.rounds:
+            out += self.feed_policy(rounds.optimizer_index, event)
+        return out
+
+    def _answer_stalled(self, worker: int, reply: m.Batch | m.EpochOver) -> list[Action]:
+        """Send a blocked worker the dispatcher's reply with the latest weights, since it may have missed updates."""
+        self.stalled.discard(worker)
+        out: list[Action] = []
+        if isinstance(reply, m.EpochOver):
+            # An all-reduce in progress may still need this worker's zeros, and `pause` asks it for them.
+            out += self.backend.pause(worker)
+            self.backend.resume(worker)
+        # The weights are sent now, before other workers resume and change them.
+        commands, sent = self.send_weights(worker)
+        return [*out, *commands, SendTo(("worker", worker), msgspec.structs.replace(reply, now=sent))]
+
+    def send_weights(self, rank: int) -> tuple[list[Action], m.WeightsSent]:
+        """Return the commands that send a worker the latest weights, and the message that tells it to expect them."""
+        sent = m.WeightsSent(self.versions, everything=self.edits.pop_stale(rank))
+        return self.backend.send_weights([rank], sent.versions, sent.everything), sent
+
+    # Edits ------------------------------------------------------------------------------------------------------------
+
+    def resolve_edit(self, worker: int) -> list[Action]:
+        """Apply a worker's model edit, or drop it if another worker has already made it."""
+        has_warned = self.edits.saw_late_edit
+        is_new = self.edits.accept(worker)
+        out = self.backend.command(m.ResolveEdit(worker, use=is_new))
+        if self.edits.saw_late_edit and not has_warned:
+            return [*out, notice(LATE_EDIT_WARNING)]
+        return out
+
     def _settle_edits(self, worker: int, announce: m.Announce) -> list[Action]:
         """Resolve an edit made before this step. It counts whether or not the gradient is used."""
         out = self.resolve_edit(worker) if announce.changed else []
         self.edits.stepped(worker, announce.step)
+        return out
+
+    def _settle_edits_of_update(self, rounds: Rounds, updated: Updated) -> list[Action]:
+        """Resolve the edits of all contributors, and warn once if only some of them made one."""
+        edits = self.edits
+        accepted_before = edits.accepted
+        out: list[Action] = []
+        # The first worker's copy of an edit wins, and that should be the worker with the highest step.
+        for key, announce in sorted(updated.announced.items(), key=lambda item: -item[1].step):
+            if key not in updated.deferred:  # The edits of a deferred contribution were settled when it was deferred.
+                out += self._settle_edits(key[0], announce)
+        has_new_edit = edits.accepted > accepted_before
+        # Only under a synchronous policy (`in_step`) should all contributors reach an edit in the same update.
+        if has_new_edit and rounds.policy.in_step and not edits.saw_missed_edit:
+            edits.saw_missed_edit = any(each.weight and not each.changed for each in updated.announced.values())
+            if edits.saw_missed_edit:
+                out.append(notice(MISSED_EDIT_WARNING))
         return out
