@@ -1,4 +1,14 @@
-"""A worker's conversation with the coordinator: run the protocol's requests, and repeat them after a rejoin."""
+"""A worker's conversation with the coordinator: run the protocol's requests, and repeat them after a rejoin.
+
+The *coordinator* runs in server 0. It assigns batches and orders updates. Each worker has one `Client`, which its
+loader and its `optimizer.step()` use. The logic of each request is a coroutine in `protocol/worker/` that does no I/O,
+so that simulated workers can share it. `Client.run` drives such a coroutine over real connections.
+
+A worker holds a *lease*, which its heartbeats renew. If it is silent for too long, the coordinator drops it and gives
+its batches to others, and the worker's next wait raises `LeaseExpired`. The worker must then *rejoin*: connect and
+register again, and load the latest weights. A training step runs in `try_or_rejoin`, which gives the step up in that
+case. A request that can safely be repeated runs in `retry`.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +28,7 @@ from paceline.protocol.worker.requests import Await, Command, Coroutine, LeaseEx
 logger = logging.getLogger(__name__)
 
 MAX_SPANS = 64
+"""The most entries of `Client.spans` that one message carries. Older ones are dropped."""
 
 Result = TypeVar("Result")
 
@@ -34,9 +45,10 @@ class ArchiveFolder(Protocol):
 
 
 class Client(ServerLinks):
-    """Runs a `WorkerProtocol` over the links. It takes the arguments of `ServerLinks`.
+    """A worker's connection to its run. It sends messages to the coordinator, and waits for the answers.
 
-    `request_handlers` answer the coordinator's requests in the main thread while it waits.
+    The base class `ServerLinks` takes the arguments. It owns the links to the servers, their event loop, and
+    `protocol`, the `WorkerProtocol` that holds the received messages and this worker's state in the run.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -48,9 +60,11 @@ class Client(ServerLinks):
         self.devices: m.Devices | None = None
         """The accelerators that hold this worker's model."""
         self.spans: list[m.Span] = []
-        """The history of this worker's settings, which travels with its next step or its last message."""
+        """The recent history of settings such as the learning rate, for the coordinator to compare between workers."""
         self.request_handlers: dict[type[m.Message], Callable[[Any], object]] = {}
+        """Answer the coordinator's own requests, by message type. They run in the main thread, inside `wait_for`."""
         self.outbox = Outbox(self._send_frame)
+        """Messages to the coordinator pass through here. It may hold back those of very short steps for a moment."""
 
     def start(self, timeout_s: float, every_half_second: Callable[[], None]) -> None:
         """Connect to every server and greet it. Raises AddressError, AuthError or TimedOut."""
@@ -61,7 +75,7 @@ class Client(ServerLinks):
         try:
             self._connect(timeout_s)
         except LeaseExpired:
-            self.retry(lambda: None)
+            self.retry(lambda: None)  # There is no request to repeat, so this only rejoins.
 
     @property
     def reconnect_s(self) -> float:
@@ -69,18 +83,28 @@ class Client(ServerLinks):
         return 0.0 if self.reconnector is None else self.reconnector.limit_s
 
     def run(self, coroutine: Coroutine[Result], execute: Callable[[Command], Any] | None = None) -> Result:
-        """Run a protocol coroutine to completion. `execute` handles the commands that are specific to a backend.
+        """Run a protocol coroutine to completion, and return its result.
 
-        Raises the error that ended the run, or WorkerLost if the run ended without this worker.
+        The coroutine yields commands. Each is carried out here, and its answer or its exception goes back into the
+        coroutine. That is how the coroutine sees `LeaseExpired` or KeyboardInterrupt, and can rejoin or clean up.
+
+        Args:
+            coroutine: The request.
+            execute: Carries out the commands that are specific to a backend, such as loading weights.
+
+        Raises:
+            PacelineError: The error that ended the run, or WorkerLost if the run ended without this worker.
         """
-        answer, error = None, None
+        answer: Any = None
+        error: BaseException | None = None
         while True:
             try:
-                command = coroutine.throw(error) if error is not None else coroutine.send(answer)
+                command = coroutine.send(answer) if error is None else coroutine.throw(error)
             except StopIteration as end:
                 result: Result = end.value
                 return result
-            answer, error = None, None
+            answer = None
+            error = None
             try:
                 match command:
                     case Send(message):
@@ -88,7 +112,7 @@ class Client(ServerLinks):
                     case Await(kinds, others):
                         answer = self.wait_for(*kinds, others=others)
                     case Reconnect():
-                        self.call(self.outbox.flush)
+                        self.call(self.outbox.flush)  # Held messages belong to the old link.
                         self._reconnect()
                     case _:
                         assert execute is not None
@@ -97,7 +121,7 @@ class Client(ServerLinks):
                 error = raised
 
     def return_batches(self, grants: tuple[int, ...]) -> None:
-        """Give back these assignments and the prefetched ones, without waiting."""
+        """Give back the batches with these ids and the prefetched ones, without waiting."""
         self.run(self.protocol.return_batches(grants))
 
     def raise_if_interrupted(self) -> None:
@@ -106,35 +130,42 @@ class Client(ServerLinks):
 
     @property
     def must_rejoin(self) -> bool:
+        """Whether this worker has timed out, or Ctrl-C has made it abandon a request."""
         return self.protocol.must_rejoin
 
     def try_or_rejoin(self, action: Callable[[], object], is_stale: bool = False) -> bool:
-        """Run `action` once, unless it `is_stale`, and return whether it completed. Rejoin after a timeout.
+        """Run `action` at most once. If this worker has timed out before or does so meanwhile, rejoin instead.
 
-        A step is never repeated, because the coordinator has reassigned its batches.
+        A training step must not be repeated after a rejoin, because the coordinator has reassigned its batches.
+
+        Args:
+            action: Usually sends a step's gradient and waits for the result.
+            is_stale: Skip the action, because an earlier rejoin has already taken its batches away.
+
+        Returns:
+            Whether the action completed.
         """
-        if not (is_stale or self.must_rejoin):
+        if not is_stale and not self.must_rejoin:
             try:
                 action()
-                if self.reconnector is not None and not self.protocol.timed_out:
-                    self.reconnector.reset()
-                return True
             except LeaseExpired:
                 self.protocol.timed_out = True
-        self.run(self.protocol.rejoin())
+            else:
+                if self.reconnector is not None and not self.protocol.timed_out:
+                    self.reconnector.reset()  # The link has proved to work, so a later outage gets a new time limit.
+                return True
+        self.run(self.protocol.rejoin())  # This does nothing unless `must_rejoin` is set.
         return False
 
     def retry(self, request: Callable[[], Result]) -> Result:
         """Return the result of a repeatable request, making it again after each rejoin."""
-        results: list[Result] = []
+        results: list[Result] = []  # `try_or_rejoin` does not pass the result on, and the result may be None.
         while not results:
             self.try_or_rejoin(lambda: results.append(request()))
         return results[0]
 
-    hold, persist, place = run, retry, property(lambda self: self.protocol)  # for legacy custom exchanges
-
     def begin_phase(self) -> None:
-        """Detach the exchange of the training phase that has ended."""
+        """Forget the backend's callbacks when a *training phase* has ended, as the script calls `prepare` again."""
         self.request_handlers.clear()
         self.outbox.may_hold = False
         self.abort_group = lambda: None
@@ -142,7 +173,8 @@ class Client(ServerLinks):
 
     def send(self, message: m.Message) -> None:
         """Send a message to the coordinator. It is dropped if the run has ended without this worker."""
-        if isinstance(message, m.Register):  # Every backend builds its own, including custom ones.
+        if isinstance(message, m.Register):
+            # Every backend builds its own registration, including custom ones, so the common fields are added here.
             message = msgspec.structs.replace(
                 message,
                 reconnect_s=self.reconnect_s,
@@ -151,30 +183,44 @@ class Client(ServerLinks):
                 devices=self.devices,
             )
         elif self.spans and isinstance(message, m.Announce | m.EndPhase | m.Finished):
-            message, self.spans = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:])), []
+            # The history of settings travels with the next step, or else with the last message of the training.
+            message = msgspec.structs.replace(message, spans=tuple(self.spans[-MAX_SPANS:]))
+            self.spans = []
         if self._links:
             self._loop.call(self.outbox.put, message)
 
     def _send_frame(self, frame: m.Message | list[m.Message]) -> None:
         if self._links:
-            self._links[0].send(frame)
+            self._links[0].send(frame)  # The first link leads to the coordinator.
 
     def wait_for(self, *kinds: type[m.Message], others: bool = False, timeout_s: float | None = None) -> Any:
-        """Return the next message of these kinds. If it depends on `others`, Ctrl-C raises KeyboardInterrupt."""
+        """Wait for the next message of these kinds and return it. Answer the coordinator's requests meanwhile.
+
+        Args:
+            kinds: The message types to wait for.
+            others: Whether the message depends on other workers. Ctrl-C then ends the wait with KeyboardInterrupt.
+            timeout_s: The longest wait for any one message.
+
+        Raises:
+            LeaseExpired: This worker must rejoin.
+            PacelineError: The error that ended the run, or TimedOut.
+        """
         requests = [kind for kind in self.request_handlers if kind not in kinds]
 
         def find() -> m.Message | None:
             if others and self.interrupts.is_pending:
-                self.protocol.was_interrupted = True
+                self.protocol.was_interrupted = True  # The request is abandoned, so the next one must rejoin first.
                 self.interrupts.raise_pending()
             found: m.Message | None = self.protocol.poll((*requests, *kinds))
             if found is None:
-                self.outbox.flush()
+                self.outbox.flush()  # The awaited message may be the answer to one that is still held back.
             return found
 
-        while type(found := self.wait(find, timeout_s, "the other workers")) in requests:
-            self.request_handlers[type(found)](found)
-        return found
+        while True:
+            message = self.wait(find, timeout_s, "the other workers")
+            if type(message) not in requests:
+                return message
+            self.request_handlers[type(message)](message)
 
     def report_interrupt(self) -> None:
         """Tell the coordinator that the user has interrupted the run."""
@@ -210,10 +256,16 @@ class Client(ServerLinks):
         """Return the next message of these kinds, or None if none has arrived."""
         return self.protocol.poll(kinds)
 
-    tell, heard = send, poll  # These four are released names.
-    tell_server, tell_shards = ServerLinks.send_to_server, ServerLinks.send_to_shards
-
     @property
     def is_group_stale(self) -> bool:
-        """Whether `abort_group` was called for an event that the main thread has not handled yet."""
+        """Whether an event has aborted this worker's all-reduce group, and the main thread has not handled it yet."""
         return self.protocol.timed_out or self.protocol.has_new_group or self.error is not None
+
+    # Released names, which custom exchanges may use.
+    hold = run
+    persist = retry
+    place = property(lambda self: self.protocol)
+    tell = send
+    heard = poll
+    tell_server = ServerLinks.send_to_server
+    tell_shards = ServerLinks.send_to_shards

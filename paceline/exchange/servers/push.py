@@ -1,4 +1,16 @@
-"""Push gradients to the parameter servers, chunk by chunk during the backward pass or all at the step."""
+"""Push a worker's gradients to the parameter servers, chunk by chunk during the backward pass or all at the step.
+
+A *chunk* is the unit in which parameters are stored and sent, like a bucket of DDP. It consists of *slices* of one or
+more tensors, and belongs to one server's *shard* of the model. Module buffers travel in chunks too, with their values
+in place of gradients. `ServerExchange` in `worker.py` owns the `Pusher`, whose calls in one step are:
+
+1. `on_gradient`, from a hook on each parameter, sends a chunk *early*, as soon as backward has produced all of it.
+2. `finish`, in `optimizer.step()`, sends the other chunks. It also resends those that have changed since, as after a
+   second backward pass, unscaling or clipping. `resend_counts` lets the coordinator wait for these.
+3. `commit_residuals` follows if the gradient was not discarded, and `reset` in any case.
+
+A *residual* is the error that compression has left in a chunk. It is added to that chunk's next gradient.
+"""
 
 from __future__ import annotations
 
@@ -27,18 +39,27 @@ from paceline.model.tensor_bytes import as_bytes, bytes_to_read, dtype_of, from_
 from paceline.protocol import messages as m
 
 MAX_RESENT_STEPS = 2
-"""A phase stops overlapping with backward after this many consecutive steps had to resend gradients."""
+"""Early sending stops in a phase after this many consecutive steps had to resend gradients."""
 
 Phase = tuple[int, int]
-"""An optimizer group, and the group that stepped last. In a GAN, the critic's gradients are used after a generator
-step, but those from the generator's backward pass, after a critic step, are discarded."""
+"""A place in the training loop: the optimizer whose parameters get gradients, and the optimizer that stepped last.
+
+Early sending can pay in one phase and not in another. In a GAN, the critic's gradients are used after a generator step,
+but those from the generator's backward pass, after a critic step, are discarded.
+"""
 
 
 @dataclass(slots=True)
 class SentChunk:
-    """A sent chunk's sum, the residuals to keep if it is applied and, if it was sent early, its gradients.
+    """The latest push of a chunk in the current step.
 
-    Its payload of `nbytes` was queued at the `time.perf_counter` time `queued_s`.
+    Attributes:
+        total: The sum of its gradient's elements.
+        residuals: The residuals to keep if this gradient is used.
+        attempt: How often the chunk was sent before in this step. At the server, a higher attempt replaces a lower one.
+        gradients: If it was sent early, each slice's gradient with the values that were sent, to detect changes.
+        nbytes: The size of its payload, which is 0 in shared memory.
+        queued_s: The `time.perf_counter` time at which it was queued.
     """
 
     total: float
@@ -50,10 +71,17 @@ class SentChunk:
 
 
 class Pusher:
-    """Sends a step's gradients to the shards.
+    """Sends each step's gradients to the shards. `DevicePusher` overrides some private methods for models on a GPU.
 
-    With overlap, a chunk is sent once backward has produced it. It is resent at the step if a second backward pass,
-    unscaling or clipping has changed it. The servers in `shared` read shared memory; the others get encoded chunks.
+    Args:
+        replica: The worker's model, seen as chunks.
+        client: The connection to the servers.
+        steps: The current step of each optimizer. The owner advances them in place.
+        segment: This worker's shared memory, if servers on its host have mapped it.
+        shared: Those servers. They read gradients from `segment`, and the others get encoded chunks over a socket.
+        early: Whether to send chunks during the backward pass.
+        codec: The compression of the chunks that travel over a socket.
+        frozen: Knows the module buffers as the servers last sent them.
     """
 
     def __init__(
@@ -71,23 +99,31 @@ class Pusher:
         self._client = client
         self._frozen = frozen
         self._steps = steps
-        self._overlaps = early
+        self._shared = shared
+        self._sends_early = early
         self.is_paused = False
         """While set, no gradient is sent before the step."""
-        self._stepped = len(steps) - 1
-        self._phases: dict[int, Phase] = {}
-        self._resent_steps: Counter[Phase] = Counter()
+        self.codec = codec
+        """Encodes the next chunks. It may be replaced at any time, and the residuals then carry over."""
+
         self._chunks = [chunk for chunk in replica.layout.chunks if chunk.kind != "frozen"]
         self._optimizer_chunks = [
             [chunk for chunk in self._chunks if chunk.optimizer_index == index] for index in range(len(steps))
         ]
-        self.codec = codec
-        """Encodes the next chunks. It may be replaced at any time, and the residuals then carry over."""
+
+        # These are keyed by the chunk's index.
         self._residuals: dict[int, Residuals] = {chunk.index: {} for chunk in self._chunks}
-        self._shared = shared
         self._buffers = {chunk.index: self._make_buffer(chunk, segment) for chunk in self._chunks}
+        """The memory into which each chunk's gradients are gathered, or None to send them from where they are."""
         self._sent: dict[int, SentChunk] = {}
-        self._ready: dict[int, int] = {}
+        self._ready_slices: dict[int, int] = {}
+        """How many of each chunk's slices have got a gradient since the last step."""
+
+        self._last_stepped = len(steps) - 1
+        self._early_phases: dict[int, Phase] = {}
+        """The phase in which each optimizer's chunks were sent early, until its step."""
+        self._resent_steps: Counter[Phase] = Counter()
+        """For each phase, the number of consecutive steps that had to resend what was sent in it."""
         if early:
             self._install_hooks()
 
@@ -96,141 +132,200 @@ class Pusher:
         dtype = dtype_of(chunk.dtype)
         if segment is not None and chunk.shard in self._shared:
             return from_bytes(segment.gradient(chunk.index, chunk.nbytes), dtype, (chunk.numel,))
-        return (
-            offload(torch.empty(chunk.numel, dtype=dtype, device="cpu"))
-            if self._overlaps or len(chunk.slices) > 1
-            else None
-        )
+        if self._sends_early or len(chunk.slices) > 1:
+            return offload(torch.empty(chunk.numel, dtype=dtype, device="cpu"))
+        return None
+
+    # During the backward pass -----------------------------------------------------------------------------------------
 
     def _install_hooks(self) -> None:
-        chunks: dict[int, list[Chunk]] = {}
+        chunks_by_tensor: dict[int, list[Chunk]] = {}
         for chunk in self._chunks:
-            for part in chunk.slices if chunk.kind == "param" else ():
-                chunks.setdefault(part.tensor, []).append(chunk)
-        for tensor, where in chunks.items():
-            on_gradient(self._replica.parameter(tensor), functools.partial(_gradient_hook, weakref.ref(self), where))
+            if chunk.kind == "param":
+                for span in chunk.slices:
+                    chunks_by_tensor.setdefault(span.tensor, []).append(chunk)
+        for tensor, chunks in chunks_by_tensor.items():
+            on_gradient(self._replica.parameter(tensor), functools.partial(_gradient_hook, weakref.ref(self), chunks))
 
     def on_gradient(self, chunks: list[Chunk]) -> None:
-        """Record a new gradient that belongs to these chunks, and send the complete ones."""
+        """Record that the parameter in these chunks has got a gradient, and send the chunks that are now complete."""
         for chunk in chunks:
-            phase = chunk.optimizer_index, self._stepped
+            phase = (chunk.optimizer_index, self._last_stepped)
             if self.is_paused or self._resent_steps[phase] >= MAX_RESENT_STEPS:
                 continue
-            count = self._ready[chunk.index] = self._ready.get(chunk.index, 0) + 1
-            if count == len(chunk.slices) and chunk.index not in self._sent:
-                self._phases[chunk.optimizer_index] = phase
+            ready = self._ready_slices.get(chunk.index, 0) + 1
+            self._ready_slices[chunk.index] = ready
+            if ready == len(chunk.slices) and chunk.index not in self._sent:
+                self._early_phases[chunk.optimizer_index] = phase
                 self._send_early(chunk)
 
     def _send_early(self, chunk: Chunk) -> None:
-        self._client.send_to_shards([self._frame(chunk, None, early=True)])
+        self._client.send_to_shards([self._frame(chunk, gradients=None, early=True)])
+
+    # At the step ------------------------------------------------------------------------------------------------------
 
     def finish(self, optimizer_index: int, gradients: Mapping[str, Tensor] | None) -> bool:
-        """Send unsent and changed chunks. `gradients` overrides `.grad`. Return False if a value may not be finite."""
-        finite = True
-        notices: list[ShardFrame] = []  # batched for shared memory, because each one wakes the server
+        """Send an optimizer's unsent and changed chunks.
+
+        Args:
+            optimizer_index: The optimizer that steps.
+            gradients: Tensors by parameter name, to be sent in place of each `.grad`.
+
+        Returns:
+            False if a value may not be finite. Only sums are checked, and a sum of finite values can overflow too.
+        """
+        is_finite = True
+        # Frames for shared memory have no payload. They are sent together, because each send wakes the server.
+        shared_frames: list[ShardFrame] = []
         for chunk in self._optimizer_chunks[optimizer_index]:
             sent = self._sent.get(chunk.index)
             if sent is None or gradients is not None or self._has_changed(chunk, sent):
-                frame = self._frame(chunk, gradients, 0 if sent is None else sent.attempt + 1)
+                attempt = 0 if sent is None else sent.attempt + 1
+                frame = self._frame(chunk, gradients, attempt)
                 if chunk.shard in self._shared:
-                    notices.append(frame)
+                    shared_frames.append(frame)
                 else:
                     self._client.send_to_shards([frame])
-            finite = finite and math.isfinite(self._sent[chunk.index].total)
-        if notices:
-            self._client.send_to_shards(notices)
-        if (phase := self._phases.pop(optimizer_index, None)) is not None:
-            self._resent_steps[phase] = self._resent_steps[phase] + 1 if self._was_resent(optimizer_index) else 0
-        return finite
+            if not math.isfinite(self._sent[chunk.index].total):
+                is_finite = False
+        if shared_frames:
+            self._client.send_to_shards(shared_frames)
+        self._count_resent_step(optimizer_index)
+        return is_finite
+
+    def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
+        """Return whether a chunk that was sent early must be sent again."""
+        if not sent.gradients:  # Some slices had no gradient, so nothing was kept to compare.
+            return True
+        current = (self._replica.gradient(span.tensor) for span in chunk.slices)
+        return any(map(SentGradient.is_changed, sent.gradients, current))
+
+    def _count_resent_step(self, optimizer_index: int) -> None:
+        """Note whether early sending was wasted in this step. `on_gradient` gives it up if that keeps happening."""
+        phase = self._early_phases.pop(optimizer_index, None)
+        if phase is None:
+            return
+        if self._was_resent(optimizer_index):
+            self._resent_steps[phase] += 1
+        else:
+            self._resent_steps[phase] = 0
 
     def _was_resent(self, optimizer_index: int) -> bool:
         return bool(self.resend_counts(optimizer_index))
-
-    def total(self, optimizer_index: int) -> float:
-        """The sum of all elements of the step's gradient."""
-        return sum(self._sent[chunk.index].total for chunk in self._optimizer_chunks[optimizer_index])
 
     def resend_counts(self, optimizer_index: int) -> dict[int, int]:
         """Return the number of resent chunks in this step, by shard."""
         counts: dict[int, int] = {}
         for chunk in self._optimizer_chunks[optimizer_index]:
-            if (sent := self._sent.get(chunk.index)) is not None and sent.attempt:
+            sent = self._sent.get(chunk.index)
+            if sent is not None and sent.attempt:
                 counts[chunk.shard] = counts.get(chunk.shard, 0) + sent.attempt
         return counts
 
-    def commit_residuals(self, optimizer_index: int) -> None:
-        """Keep the codec's residuals, because the step was applied."""
-        for chunk in self._optimizer_chunks[optimizer_index]:
-            if (sent := self._sent.get(chunk.index)) is not None:
-                self._residuals[chunk.index] = sent.residuals
-
-    def reset(self, optimizer_index: int) -> None:
-        """Prepare for an optimizer group's next step."""
-        self._stepped = optimizer_index
-        self._ready.clear()
-        for chunk in self._optimizer_chunks[optimizer_index]:
-            self._sent.pop(chunk.index, None)
+    def total(self, optimizer_index: int) -> float:
+        """Return the sum of all elements of the step's gradient, which reveals workers that have the same data."""
+        return sum(self._sent[chunk.index].total for chunk in self._optimizer_chunks[optimizer_index])
 
     def upload(self, optimizer_index: int) -> tuple[int, float]:
         """Return the bytes that this step has queued for the links, and the time at which it queued the last ones."""
         chunks = self._optimizer_chunks[optimizer_index]
         sent = [self._sent[chunk.index] for chunk in chunks if chunk.index in self._sent]
-        return sum(each.nbytes for each in sent), max((each.queued_s for each in sent), default=0.0)
+        nbytes = sum(each.nbytes for each in sent)
+        last_queued_s = max((each.queued_s for each in sent), default=0.0)
+        return nbytes, last_queued_s
+
+    # After the step ---------------------------------------------------------------------------------------------------
+
+    def commit_residuals(self, optimizer_index: int) -> None:
+        """Keep this step's residuals. Those of a resent or discarded gradient must not enter the next one."""
+        for chunk in self._optimizer_chunks[optimizer_index]:
+            sent = self._sent.get(chunk.index)
+            if sent is not None:
+                self._residuals[chunk.index] = sent.residuals
+
+    def reset(self, optimizer_index: int) -> None:
+        """Prepare for an optimizer's next step."""
+        self._last_stepped = optimizer_index
+        self._ready_slices.clear()
+        for chunk in self._optimizer_chunks[optimizer_index]:
+            self._sent.pop(chunk.index, None)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the codec's error-feedback state."""
+        """Return the residuals, for a checkpoint."""
         return self.codec.pack(self._chunks, self._residuals)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the residuals. Chunks in shared memory are not compressed, and have none."""
         if state:
             encoded = [chunk for chunk in self._chunks if chunk.shard not in self._shared]
             self._residuals |= self.codec.unpack(encoded, state)
 
+    # Building a chunk's message ---------------------------------------------------------------------------------------
+
     def _frame(
         self, chunk: Chunk, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
     ) -> ShardFrame:
+        """Gather and encode a chunk, record it as sent, and return the frame that the caller must send."""
         present, values = self._gather(chunk, gradients)
         if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [bytes_to_read(values)]):
-            present, values = (), values[:0]
+            # The server expects every chunk, but it already has the values of module buffers that have not changed.
+            present = ()
+            values = values[:0]
         total = _total(values) if chunk.kind == "param" else 0.0
-        shared = chunk.shard in self._shared
+
+        is_shared = chunk.shard in self._shared
         residuals = self._residuals[chunk.index]
         payload: list[memoryview] = []
-        if not shared:
+        if not is_shared:  # Otherwise `_gather` has already written the values to where the server reads them.
             blobs, residuals = self.codec.encode(chunk, present, values, residuals)
             residuals = offloaded(residuals)
             payload = [as_bytes(blob) for blob in blobs]
-        watched = self._watch(chunk, values) if early and present is None else []
-        nbytes = sum(part.nbytes for part in payload)
-        self._sent[chunk.index] = SentChunk(total, residuals, attempt, watched, nbytes, time.perf_counter())
-        codec = "" if shared else self.codec.name
-        push = m.Push(self._steps[chunk.optimizer_index], chunk.index, present, attempt, shared, codec)
+
+        self._sent[chunk.index] = SentChunk(
+            total=total,
+            residuals=residuals,
+            attempt=attempt,
+            gradients=self._watch(chunk, values) if early and present is None else [],
+            nbytes=sum(part.nbytes for part in payload),
+            queued_s=time.perf_counter(),
+        )
+        push = m.Push(
+            step=self._steps[chunk.optimizer_index],
+            chunk=chunk.index,
+            present=present,
+            attempt=attempt,
+            shared=is_shared,
+            codec="" if is_shared else self.codec.name,
+        )
         return chunk.shard, chunk.index, push, payload
 
     def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
-        """Concatenate a chunk's gradients, into its buffer if it has one."""
+        """Concatenate a chunk's gradients, into its buffer if it has one.
+
+        Returns:
+            The positions of the slices that have a gradient, or None if all have one, and their flat values.
+        """
         return self._replica.gradients(chunk, gradients, self._buffers[chunk.index])
 
     def _watch(self, chunk: Chunk, values: Tensor) -> list[SentGradient]:
+        """Pair each slice's gradient with its copy in the sent `values`, for `_has_changed` to compare."""
         copies = values.split_with_sizes([span.numel for span in chunk.slices])
         return [
             SentGradient(cast(Tensor, self._replica.gradient(span.tensor)), copy, span.start)
             for span, copy in zip(chunk.slices, copies, strict=True)
         ]
 
-    def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
-        now = (self._replica.gradient(span.tensor) for span in chunk.slices)
-        return not sent.gradients or any(map(SentGradient.is_changed, sent.gradients, now))
-
 
 def _gradient_hook(pusher: weakref.ref[Pusher], chunks: list[Chunk], _: Tensor) -> None:
-    """The reference is weak so that the model does not keep the buffers alive after the run."""
-    if (found := pusher()) is not None:
-        found.on_gradient(chunks)
+    """Call `on_gradient`. The reference is weak so that the model does not keep the buffers alive after the run."""
+    alive = pusher()
+    if alive is not None:
+        alive.on_gradient(chunks)
 
 
 def _total(values: Tensor) -> float:
     """Return the sum of the elements, which is not finite if any element is not."""
     if values.is_complex():
         values = torch.view_as_real(values)
-    return values.sum(dtype=torch.float64 if values.dtype == torch.float64 else torch.float32).item()
+    dtype = torch.float64 if values.dtype == torch.float64 else torch.float32
+    return values.sum(dtype=dtype).item()
