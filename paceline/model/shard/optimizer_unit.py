@@ -1,5 +1,17 @@
-"""One optimizer instance on a shard. It covers a single chunk if the optimizer is elementwise, and otherwise all of
-that optimizer's chunks on the shard."""
+"""Run a copy of the user's optimizer on a parameter server, over some chunks of the weights.
+
+A server has no model. It has *chunks*: flat tensors that each join *slices* of one or more parameters. A slice is known
+by its *position* in the chunk. An `OptimizerUnit` makes `nn.Parameter`s of that memory, in one of three ways:
+
+- An optimizer that is not *elementwise* needs whole tensors. One unit covers all of its chunks on the server, and each
+  slice is a parameter with its original shape.
+- An elementwise optimizer, such as SGD or Adam, has one unit for each chunk. The whole chunk is one flat parameter, so
+  that many small tensors share a kernel call.
+- Once a step lacks the gradient of some slice, such a chunk is *split* for good. PyTorch skips a parameter without a
+  gradient, so each slice then needs its own parameter and step count.
+
+`ShardStore` calls `step` in every update. `state` and `set_state` serve checkpoints and scripts that use the state.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +29,29 @@ from paceline.errors import FrameError
 from paceline.model.layout import Chunk
 from paceline.model.optimizers import rebuild
 from paceline.model.serialization.optimizer_state import State, concat_states, is_per_element, same_scalars
-from paceline.model.shard.copy_on_write import BLOCK_BYTES, ShardMemory
+from paceline.model.shard.copy_on_write import ShardMemory, round_up_to_block
 from paceline.model.spec import ModelSpec
 from paceline.model.weighted_sums import Packed
+
+WHOLE_CHUNK = -1
+"""Stands for all slices of a chunk, in place of a position."""
 
 
 @dataclass(slots=True)
 class ParameterView:
-    """A parameter over elements `start` to `stop` of a chunk: the slice at `position`, or all slices (-1). A view with
-    its own `optimizer` has separate padded memory, which is copied to the chunk after each step."""
+    """A parameter that the optimizer steps, and where its values are in a chunk.
+
+    Attributes:
+        parameter: It shares the chunk's memory, unless the view has its own `optimizer`.
+        group: The index of its param group.
+        chunk: The index of the chunk.
+        position: The position of its slice, or `WHOLE_CHUNK`.
+        start: Its first element in the chunk.
+        stop: The end of its elements. A whole chunk includes its padding.
+        shape: The shape of these elements.
+        optimizer: Set in a split chunk. The parameter then has padded memory of its own, which is copied to the chunk
+            after each step.
+    """
 
     parameter: Parameter
     group: int
@@ -44,9 +70,11 @@ class StatePin:
 
 
 class OptimizerUnit:
-    """Steps the user's optimizer over `chunks`. An elementwise optimizer sees a chunk as one parameter until a
-    contribution omits some slices. Each slice then gets its own optimizer, so that it can be skipped. Kernels see
-    padded blocks either way, so the results are bitwise identical."""
+    """Steps the user's optimizer over `chunks`.
+
+    Fused kernels round a partly filled vector register differently. The parameters of an elementwise optimizer are
+    therefore padded, whether or not the chunk is split, and both ways give bitwise identical results.
+    """
 
     def __init__(self, spec: ModelSpec, chunks: Sequence[Chunk], memory: ShardMemory) -> None:
         self.chunks = tuple(chunks)
@@ -54,160 +82,243 @@ class OptimizerUnit:
         self._spec = spec.optimizers[self.chunks[0].optimizer_index]
         self._memory = memory
         self._blocks = {chunk.index: memory.blocks[chunk.index] for chunk in chunks}
+        """Each chunk's padded memory as of the last step. Copy-on-write may have moved the chunk since."""
         self._views = self._make_views()
         self.optimizer = self._build(self._views)
-        self._pin: weakref.ref[StatePin] = weakref.ref(StatePin())
+        """It is not stepped after a split."""
+        self._is_split = False
+        self._pin: weakref.ref[StatePin] | None = None
 
-    def step(
-        self, sums: Mapping[int, Sequence[Packed]], groups: Sequence[Mapping[str, Any]], lr_scale: float = 1.0
-    ) -> None:
-        """Step with `sums`, the (possibly padded) gradients by chunk. Skip missing ones. Raises OptimizerError."""
-        if self._pin() is not None:
-            self._copy_state()
-        gradients: dict[tuple[int, int], Tensor] = {}
-        for chunk in self.chunks:
-            for packed in sums.get(chunk.index, ()):
-                if len(packed.positions) < len(chunk.slices):
-                    self._split_slices()
-                    gradients |= {(chunk.index, p): values for p, values in packed.split(chunk).items()}
-                else:
-                    gradients[chunk.index, -1] = packed.values
-        for chunk in self.chunks:
-            self._make_writable(chunk.index)
-        for view in self._views:
-            whole = gradients.get((view.chunk, -1))
-            if whole is None:
-                found = gradients.get((view.chunk, view.position))
-            else:
-                found = _padded(whole, view.stop)[view.start : view.stop]
-            if found is not None and view.optimizer is not None:
-                found = _padded(found, view.parameter.numel())
-            view.parameter.grad = None if found is None else found.view(view.parameter.shape)
-        if not any(view.optimizer for view in self._views):
-            rebuild.step(self.optimizer, groups, lr_scale)
-            return
-        for view in self._views:
-            if view.optimizer is not None and view.parameter.grad is not None:
-                rebuild.step(view.optimizer, groups, lr_scale)
-                values = view.parameter.detach()[: view.stop - view.start]
-                self._blocks[view.chunk][view.start : view.stop].copy_(values)
-
-    def pin_state(self) -> StatePin:
-        """Keep the current `state` tensors unchanged for as long as the returned pin is alive."""
-        pin = self._pin() or StatePin()
-        self._pin = weakref.ref(pin)
-        return pin
-
-    def _copy_state(self) -> None:
-        self._pin = weakref.ref(StatePin())
-        for optimizer in {self.optimizer, *(view.optimizer or self.optimizer for view in self._views)}:
-            for parameter, state in optimizer.state.items():
-                optimizer.state[parameter] = {k: v.clone() if isinstance(v, Tensor) else v for k, v in state.items()}
-
-    def state(self, chunk: Chunk) -> dict[int, State]:
-        """The optimizer's state of each slice of a chunk, by position; slices that were never stepped have none."""
-        found: dict[int, State] = {}
-        for view in self._views_of(chunk):
-            state = (view.optimizer or self.optimizer).state.get(view.parameter)
-            if not state:
-                continue
-            if not self._spec.elementwise:
-                found[view.position] = dict(state)
-                continue
-            ranges = [(view.position, slice(0, view.stop - view.start))]
-            if view.optimizer is None:
-                ranges = [(i, slice(span.offset, span.offset + span.numel)) for i, span in enumerate(chunk.slices)]
-            for position, here in ranges:
-                found[position] = {k: v[here] if is_per_element(k, v) else v for k, v in state.items()}
-        return found
-
-    def set_state(self, chunk: Chunk, states: Mapping[int, State]) -> None:
-        """Replace a chunk's optimizer state. Raises FrameError if a state does not match its slice."""
-        if states and not (
-            len(states) == len(chunk.slices) and all(same_scalars(states[0], other) for other in states.values())
-        ):
-            self._split_slices()
-        for view in self._views_of(chunk):
-            optimizer = view.optimizer or self.optimizer
-            optimizer.state.pop(view.parameter, None)
-            state = concat_states(list(states.values())) if view.position < 0 else states.get(view.position)
-            if state:
-                optimizer.state[view.parameter] = self._padded_state(state, chunk, view)
-
-    def _padded_state(self, state: State, chunk: Chunk, view: ParameterView) -> State:
-        if not self._spec.elementwise:
-            return state
-        numel = chunk.numel if view.position < 0 else view.stop - view.start
-        fitted: State = {}
-        for key, value in state.items():
-            if is_per_element(key, value):
-                if value.numel() != numel:
-                    raise FrameError(f"optimizer state {key} has {value.numel()} elements, expected {numel}")
-                value = _padded(value.view(-1), view.parameter.numel())
-            fitted[key] = value
-        return fitted
-
-    def reload(self, chunk: Chunk) -> None:
-        """Copy a chunk's edited values into the parameters that have separate memory."""
-        for view in self._views_of(chunk):
-            if view.optimizer is not None:
-                values = self._memory.flats[chunk.index][view.start : view.stop]
-                view.parameter.detach()[: values.numel()].copy_(values)
-
-    def _views_of(self, chunk: Chunk) -> list[ParameterView]:
-        return [view for view in self._views if view.chunk == chunk.index]
-
-    def _make_writable(self, index: int) -> None:
-        """Open a chunk for writing, and repoint its parameters if copy-on-write has moved it."""
-        self._memory.writable(index)
-        block = self._memory.blocks[index]
-        if block is not self._blocks[index]:
-            self._blocks[index] = block
-            for view in self._views:
-                if view.chunk == index and view.optimizer is None:
-                    view.parameter.data = block[view.start : view.stop].view(view.shape)
+    # Building the parameters ------------------------------------------------------------------------------------------
 
     def _make_views(self) -> list[ParameterView]:
         views: list[ParameterView] = []
         for chunk in self.chunks:
-            block = self._blocks[chunk.index]
             if self._spec.elementwise:
-                group = self._tensors[chunk.slices[0].tensor].group
-                shape: tuple[int, ...] = (block.numel(),)
-                views.append(ParameterView(Parameter(block), group, chunk.index, -1, 0, block.numel(), shape))
-                continue
-            for position, span in enumerate(chunk.slices):
-                tensor, stop = self._tensors[span.tensor], span.offset + span.numel
-                shape = tensor.shape if span.numel == tensor.numel else (span.numel,)
-                parameter = Parameter(block[span.offset : stop].view(shape))
-                views.append(ParameterView(parameter, tensor.group, chunk.index, position, span.offset, stop, shape))
+                views.append(self._whole_view(chunk))
+            else:
+                views += [self._slice_view(chunk, position) for position in range(len(chunk.slices))]
         return views
 
+    def _whole_view(self, chunk: Chunk) -> ParameterView:
+        block = self._blocks[chunk.index]
+        return ParameterView(
+            parameter=Parameter(block),
+            group=self._tensors[chunk.slices[0].tensor].group,  # All slices of a chunk have the same param group.
+            chunk=chunk.index,
+            position=WHOLE_CHUNK,
+            start=0,
+            stop=block.numel(),
+            shape=(block.numel(),),
+        )
+
+    def _slice_view(self, chunk: Chunk, position: int) -> ParameterView:
+        span = chunk.slices[position]
+        tensor = self._tensors[span.tensor]
+        stop = span.offset + span.numel
+        shape = tensor.shape if span.numel == tensor.numel else (span.numel,)
+        return ParameterView(
+            parameter=Parameter(self._blocks[chunk.index][span.offset : stop].view(shape)),
+            group=tensor.group,
+            chunk=chunk.index,
+            position=position,
+            start=span.offset,
+            stop=stop,
+            shape=shape,
+        )
+
     def _build(self, views: Sequence[ParameterView]) -> Optimizer:
+        """Build an instance of the user's optimizer over these parameters, with all of its param groups."""
         groups: list[list[Parameter]] = [[] for _ in self._spec.groups]
         for view in views:
             groups[view.group].append(view.parameter)
         return rebuild.build(self._spec, groups, fuse=self._spec.elementwise)
 
     def _split_slices(self) -> None:
-        """Give each slice its own parameter and optimizer, preserving the state."""
-        if not self._spec.elementwise or any(view.optimizer for view in self._views):
+        """Give each slice its own parameter and optimizer, preserving the state, unless it already has a parameter."""
+        if not self._spec.elementwise or self._is_split:
             return
-        (whole,), (chunk,) = self._views, self.chunks
+        (chunk,) = self.chunks
+        (whole,) = self._views
         state = self.optimizer.state.get(whole.parameter, {})
+        itemsize = whole.parameter.element_size()
         self._views = []
+        self._is_split = True
         for position, span in enumerate(chunk.slices):
-            here = slice(span.offset, span.offset + span.numel)
-            numel = -(-span.numel * whole.parameter.element_size() // BLOCK_BYTES) * BLOCK_BYTES
-            numel //= whole.parameter.element_size()
-            parameter = Parameter(_padded(whole.parameter.detach()[here].clone(), numel))
-            view = ParameterView(parameter, whole.group, chunk.index, position, here.start, here.stop, (span.numel,))
+            elements = slice(span.offset, span.offset + span.numel)
+            padded_numel = round_up_to_block(span.numel * itemsize) // itemsize
+            view = ParameterView(
+                parameter=Parameter(_padded(whole.parameter.detach()[elements].clone(), padded_numel)),
+                group=whole.group,
+                chunk=chunk.index,
+                position=position,
+                start=elements.start,
+                stop=elements.stop,
+                shape=(span.numel,),
+            )
             view.optimizer = self._build([view])
             if state:
-                view.optimizer.state[parameter] = {
-                    key: _slice_value(value, whole.parameter, here, numel) for key, value in state.items()
+                view.optimizer.state[view.parameter] = {
+                    key: _slice_value(value, whole.parameter, elements, padded_numel) for key, value in state.items()
                 }
             self._views.append(view)
+
+    def _views_of(self, chunk: Chunk) -> list[ParameterView]:
+        return [view for view in self._views if view.chunk == chunk.index]
+
+    def _optimizer_of(self, view: ParameterView) -> Optimizer:
+        return view.optimizer or self.optimizer
+
+    # Stepping ---------------------------------------------------------------------------------------------------------
+
+    def step(
+        self, sums: Mapping[int, Sequence[Packed]], groups: Sequence[Mapping[str, Any]], lr_scale: float = 1.0
+    ) -> None:
+        """Take one optimizer step. Slices without a gradient are skipped.
+
+        Args:
+            sums: The gradients by chunk index, each with the positions of its slices. They may be padded.
+            groups: The hyperparameters of each param group.
+            lr_scale: A factor for the learning rates.
+
+        Raises:
+            OptimizerError: The step has failed.
+        """
+        if self._live_pin() is not None:
+            self._copy_state()
+        gradients = self._gradients_by_position(sums)
+        for chunk in self.chunks:
+            self._make_writable(chunk.index)
+        for view in self._views:
+            view.parameter.grad = _gradient_of(view, gradients)
+        if not self._is_split:
+            rebuild.step(self.optimizer, groups, lr_scale)
+            return
+        for view in self._views:
+            if view.parameter.grad is not None:
+                rebuild.step(self._optimizer_of(view), groups, lr_scale)
+                unpadded = view.parameter.detach()[: view.stop - view.start]
+                self._blocks[view.chunk][view.start : view.stop].copy_(unpadded)
+
+    def _gradients_by_position(self, sums: Mapping[int, Sequence[Packed]]) -> dict[tuple[int, int], Tensor]:
+        """Key the gradients by chunk index and position. Split the chunk if its gradient does not come as a whole."""
+        gradients: dict[tuple[int, int], Tensor] = {}
+        for chunk in self.chunks:
+            for packed in sums.get(chunk.index, ()):
+                if len(packed.positions) < len(chunk.slices):
+                    self._split_slices()
+                    for position, values in packed.split(chunk).items():
+                        gradients[chunk.index, position] = values
+                else:
+                    gradients[chunk.index, WHOLE_CHUNK] = packed.values
+        return gradients
+
+    def _make_writable(self, index: int) -> None:
+        """Open a chunk for writing, and repoint its parameters if copy-on-write has moved it."""
+        self._memory.writable(index)
+        block = self._memory.blocks[index]
+        if block is self._blocks[index]:
+            return
+        self._blocks[index] = block
+        for view in self._views:
+            if view.chunk == index and view.optimizer is None:
+                view.parameter.data = block[view.start : view.stop].view(view.shape)
+
+    def reload(self, chunk: Chunk) -> None:
+        """After a script has changed a chunk's values, copy them into the parameters that have memory of their own."""
+        for view in self._views_of(chunk):
+            if view.optimizer is not None:
+                values = self._memory.flats[chunk.index][view.start : view.stop]
+                view.parameter.detach()[: values.numel()].copy_(values)
+
+    # Optimizer state --------------------------------------------------------------------------------------------------
+
+    def pin_state(self) -> StatePin:
+        """Keep the tensors that `state` returns unchanged while the pin is alive, for a checkpoint to write."""
+        pin = self._live_pin() or StatePin()
+        self._pin = weakref.ref(pin)
+        return pin
+
+    def _live_pin(self) -> StatePin | None:
+        return None if self._pin is None else self._pin()
+
+    def _copy_state(self) -> None:
+        """Continue with copies of the state tensors, and leave the pinned ones to their reader."""
+        self._pin = None
+        optimizers = {self.optimizer} | {self._optimizer_of(view) for view in self._views}
+        for optimizer in optimizers:
+            for parameter, state in optimizer.state.items():
+                optimizer.state[parameter] = {
+                    key: value.clone() if isinstance(value, Tensor) else value for key, value in state.items()
+                }
+
+    def state(self, chunk: Chunk) -> dict[int, State]:
+        """Return the optimizer state of each slice of a chunk, by position. A slice that was never stepped has none.
+
+        The result has no padding, and does not depend on whether the chunk is split.
+        """
+        states: dict[int, State] = {}
+        for view in self._views_of(chunk):
+            state = self._optimizer_of(view).state.get(view.parameter)
+            if not state:
+                continue
+            if not self._spec.elementwise:
+                states[view.position] = dict(state)
+            elif view.position == WHOLE_CHUNK:
+                for position, span in enumerate(chunk.slices):
+                    states[position] = _narrow_state(state, span.offset, span.offset + span.numel)
+            else:
+                states[view.position] = _narrow_state(state, 0, view.stop - view.start)
+        return states
+
+    def set_state(self, chunk: Chunk, states: Mapping[int, State]) -> None:
+        """Replace the optimizer state of a chunk's slices, by position. Raises FrameError if one does not match."""
+        if states and not _can_share_parameter(chunk, states):
+            self._split_slices()
+        for view in self._views_of(chunk):
+            optimizer = self._optimizer_of(view)
+            optimizer.state.pop(view.parameter, None)
+            state = concat_states(list(states.values())) if view.position == WHOLE_CHUNK else states.get(view.position)
+            if state:
+                optimizer.state[view.parameter] = self._padded_state(state, chunk, view)
+
+    def _padded_state(self, state: State, chunk: Chunk, view: ParameterView) -> State:
+        """Pad the per-element tensors of a state like the view's parameter."""
+        if not self._spec.elementwise:
+            return state
+        numel = chunk.numel if view.position == WHOLE_CHUNK else view.stop - view.start
+        padded: State = {}
+        for key, value in state.items():
+            if is_per_element(key, value):
+                if value.numel() != numel:
+                    raise FrameError(f"optimizer state {key} has {value.numel()} elements, expected {numel}")
+                value = _padded(value.view(-1), view.parameter.numel())
+            padded[key] = value
+        return padded
+
+
+def _gradient_of(view: ParameterView, gradients: Mapping[tuple[int, int], Tensor]) -> Tensor | None:
+    """Return a view's gradient in the shape of its parameter, or None if it has none."""
+    whole = gradients.get((view.chunk, WHOLE_CHUNK))
+    if whole is not None:
+        gradient = _padded(whole, view.stop)[view.start : view.stop]
+    elif (view.chunk, view.position) in gradients:
+        gradient = gradients[view.chunk, view.position]
+    else:
+        return None
+    if view.optimizer is not None:  # The parameter of a split chunk has padding of its own.
+        gradient = _padded(gradient, view.parameter.numel())
+    return gradient.view(view.parameter.shape)
+
+
+def _can_share_parameter(chunk: Chunk, states: Mapping[int, State]) -> bool:
+    """Return whether all slices have a state, with the same scalars, such as the step count."""
+    return len(states) == len(chunk.slices) and all(same_scalars(states[0], other) for other in states.values())
+
+
+def _narrow_state(state: State, start: int, stop: int) -> State:
+    """Return a state with views of these elements of its per-element tensors, such as Adam's moments."""
+    return {key: value[start:stop] if is_per_element(key, value) else value for key, value in state.items()}
 
 
 def _padded(values: Tensor, numel: int) -> Tensor:
@@ -215,8 +326,10 @@ def _padded(values: Tensor, numel: int) -> Tensor:
     return values if values.numel() >= numel else pad(values, (0, numel - values.numel()))
 
 
-def _slice_value(value: Any, whole: Tensor, here: slice, numel: int) -> Any:
-    """Copy a state value for one slice. Per-element tensors are sliced and padded to `numel`."""
+def _slice_value(value: Any, whole: Tensor, elements: slice, numel: int) -> Any:
+    """Copy a state value of the parameter `whole` for one slice. A per-element tensor is cut, and padded to `numel`."""
     if not isinstance(value, Tensor):
         return value
-    return _padded(value[here].clone(), numel) if value.shape == whole.shape else value.clone()
+    if value.shape == whole.shape:
+        return _padded(value[elements].clone(), numel)
+    return value.clone()

@@ -1,8 +1,12 @@
 """Radial-directional averaging: average the directions and the norms of model deltas separately, per tensor.
 
-The result is `sum(c * norm(v)) * u / norm(u)` with `u = sum(c * v / norm(v))` (Douillard et al., "Decoupled DiLoCo",
-2026, arXiv 2604.21428). After many local steps, the deltas of M workers are nearly orthogonal. Their plain mean is
-shorter by sqrt(M), which would make the outer learning rate depend on the number of workers.
+With local SGD, a worker sends a *model delta*, the change of its weights over many steps, in place of a gradient. The
+deltas of M workers are nearly orthogonal. Their plain mean is shorter by sqrt(M), which would make the learning rate of
+the servers' optimizer depend on the number of workers.
+
+With `merge = "radial"`, a parameter server therefore calls `RadialMerge.combine` in each update, instead of taking the
+mean. For deltas `v` with coefficients `c`, the result is `sum(c * norm(v)) * u / norm(u)` with
+`u = sum(c * v / norm(v))` (Douillard et al., "Decoupled DiLoCo", 2026, arXiv 2604.21428).
 """
 
 from __future__ import annotations
@@ -21,10 +25,10 @@ EMBEDDINGS = ("emb", "wte", "wpe")
 
 
 class RadialMerge:
-    """Merges contributions radially. Tensors must not be split across chunks."""
+    """Merges deltas radially, one chunk of the model at a time. A chunk must hold whole tensors, for their norms."""
 
     def __init__(self, spec: ModelSpec) -> None:
-        self._radial = {
+        self._radial_tensors = {
             index
             for index, tensor in enumerate(spec.tensors)
             if not any(name in tensor.name.lower() for name in EMBEDDINGS)
@@ -33,20 +37,29 @@ class RadialMerge:
     def combine(
         self, chunk: Chunk, terms: Sequence[tuple[float, Packed]], scratch: Tensor | None = None
     ) -> list[Packed]:
-        """Replace `weighted_sums.combine`. The coefficients must sum to 1."""
-        norms: dict[int, float] = {}
-        for coefficient, term in terms if len(terms) > 1 else ():
-            for position, values, norm in self._norms(chunk, term):
-                norms[position] = norms.get(position, 0.0) + coefficient * norm
+        """Stand in for `weighted_sums.combine`. The coefficients must sum to 1. The terms are overwritten."""
+        if len(terms) <= 1:
+            return weighted_sums.combine(chunk, terms, scratch)
+        # Scale each delta to a unit vector, and average the norms that this removes.
+        mean_norms: dict[int, float] = {}
+        for coefficient, delta in terms:
+            for position, values, norm in self._norms(chunk, delta):
+                mean_norms[position] = mean_norms.get(position, 0.0) + coefficient * norm
                 values.div_(norm)
         combined = weighted_sums.combine(chunk, terms, scratch)
-        for total in combined if norms else ():
-            for position, values, norm in self._norms(chunk, total):
-                values.mul_(norms[position] / norm)
+        if not mean_norms:
+            return combined
+        # Give the mean direction the mean norm.
+        for direction in combined:
+            for position, values, norm in self._norms(chunk, direction):
+                values.mul_(mean_norms[position] / norm)
         return combined
 
     def _norms(self, chunk: Chunk, packed: Packed) -> Iterator[tuple[int, Tensor, float]]:
-        """Yield the position, values and L2 norm of each nonzero tensor that is merged radially."""
+        """Yield the position in the chunk, values and L2 norm of each nonzero tensor that is merged radially."""
         for position, values in packed.split(chunk).items():
-            if chunk.slices[position].tensor in self._radial and (squared := weighted_sums.squared_norm(values)) > 0:
-                yield position, values, squared**0.5
+            if chunk.slices[position].tensor not in self._radial_tensors:
+                continue
+            squared_norm = weighted_sums.squared_norm(values)
+            if squared_norm > 0:
+                yield position, values, squared_norm**0.5

@@ -1,10 +1,21 @@
-"""Store one shard's weights, and apply optimizer updates from staged contributions."""
+"""Store a parameter server's shard of the weights, and update it with the gradients that workers have pushed.
+
+A shard consists of *chunks*, flat tensors that each join *slices* of some parameters or buffers, and of its rows of any
+sparse embedding *tables*. `runtime/server/shard_driver.py` owns the `ShardStore`, and calls it in each step:
+
+1. `stage` and `stage_rows` hold each worker's gradient, its *contribution*, as the parts arrive.
+2. `reduce` is called only to clip by norm. It averages the contributions, and returns this shard's share of the norm.
+3. `update` averages them unless `reduce` has, and steps the optimizer. It yields the chunks as they are done, so that
+   the server can send them while it updates the rest. `payload` gives their bytes.
+
+The coordinator chooses the contributions and their coefficients, the *terms* of an update, equally for all shards.
+"""
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
@@ -32,14 +43,33 @@ MIN_THREADED_BYTES = 4_000_000
 Result = TypeVar("Result")
 
 
+@dataclass(frozen=True, slots=True)
+class StepSettings:
+    """The arguments of `ShardStore.update` that apply to every parameter and table."""
+
+    groups: Sequence[Mapping[str, Any]]
+    table_lrs: Sequence[float]
+    lr_scale: float
+    grad_scale: float
+    clip_value: float | None
+
+
 class ShardStore:
-    """One shard's weights (zero until set) and optimizers. `versions` has each optimizer group's latest update.
+    """One shard's weights, which are zero until they are set, and its copies of the user's optimizers.
 
-    With `updates=False`, workers update the weights and no optimizer is built. `decode` decompresses payloads, and
-    `combine` merges an update's gradients. `archive` has the initial buffers and the frozen parameters, which stay on
-    disk until a script edits them. Raises OptimizerError if the user's optimizer cannot be built.
+    Args:
+        spec: The description of the model and its optimizers.
+        layout: The chunks of all shards.
+        shard: This shard's index.
+        make: Allocates a chunk's memory, such as memory that workers share. The default is private memory.
+        updates: False if workers update the weights themselves, in shared memory. No optimizer is built then.
+        decode: Decompresses a gradient.
+        combine: Merges the gradients of an update.
+        archive: A file with the initial buffers and the frozen parameters. The latter stay on disk until an edit.
+        threads: How many chunks to update at once. Each is computed by one thread, so the number changes no result.
 
-    Up to `threads` chunks are updated at once. Each is computed by one thread, so their number changes no result.
+    Raises:
+        OptimizerError: The user's optimizer cannot be built.
     """
 
     def __init__(
@@ -55,40 +85,54 @@ class ShardStore:
         threads: int = 1,
     ) -> None:
         self.versions = [0 for _ in spec.optimizers]
+        """The number of updates of each optimizer. Others keep a reference to this list."""
         self._spec = spec
         self._updates = updates
         self.chunks = layout.of_shard(shard)
+
         self._archive = archive
         self.archived = {chunk.index for chunk in self.chunks if archive is not None and chunk.kind != "param"}
+        """The chunks whose initial values are in the archive, so that no worker uploads them."""
         self._initial_revisions = dict.fromkeys(self.archived, 0)
+        """The count in `memory.revisions` at which each chunk had its initial values."""
         self.memory = ShardMemory([chunk for chunk in self.chunks if chunk.index not in self.archived], make)
         for chunk in self.chunks:
-            if chunk.kind == "buffer":
+            if chunk.kind == "buffer":  # Any update may change a buffer.
                 self.load_archived(chunk)
+
         self.units = self._make_units(spec) if updates else []
+        """The optimizer instances, each over some of the chunks."""
         self.edits = PendingEdits(self.memory, self.units)
         self.staged = StagedGradients(decode)
         self.tables = [TableShard(table, shard, layout.shards) for table in spec.tables]
         self._reducer = GradientReducer(self.memory, self.tables, combine)
         self._pending: dict[int, PendingUpdate] = {}
-        is_large = sum(chunk.nbytes for chunk in self.chunks if chunk.kind == "param") >= MIN_THREADED_BYTES
-        self.threads = max(1, min(threads, len(self.units))) if is_large else 1
+        """The results of `reduce` by optimizer, until `update` uses them."""
+
+        trained_bytes = sum(chunk.nbytes for chunk in self.chunks if chunk.kind == "param")
+        self.threads = max(1, min(threads, len(self.units))) if trained_bytes >= MIN_THREADED_BYTES else 1
         self._pool = ThreadPoolExecutor(self.threads, "paceline-update")
 
+    def _make_units(self, spec: ModelSpec) -> list[OptimizerUnit]:
+        units = []
+        for optimizer_index, optimizer in enumerate(spec.optimizers):
+            chunks = self._chunks_of("param", optimizer_index)
+            if optimizer.elementwise:  # Like SGD or Adam, it treats each element alone, so chunks can step separately.
+                units += [OptimizerUnit(spec, [chunk], self.memory) for chunk in chunks]
+            elif chunks:
+                units.append(OptimizerUnit(spec, chunks, self.memory))
+        return units
+
+    def _chunks_of(self, kind: Kind, optimizer_index: int) -> list[Chunk]:
+        return [chunk for chunk in self.chunks if chunk.kind == kind and chunk.optimizer_index == optimizer_index]
+
     def _map(self, function: Callable[[Any], Result], items: Sequence[Any]) -> list[Result]:
-        """Return the results in order, once all calls have finished."""
+        """Call `function` for each item, in the threads if there are several, and return the results in order."""
         if self.threads == 1 or len(items) == 1:
             return list(map(function, items))
         calls = [self._pool.submit(function, item) for item in items]
-        wait(calls)
+        wait(calls)  # Even if one call raises, no other may still be running afterwards.
         return [call.result() for call in calls]
-
-    def _make_units(self, spec: ModelSpec) -> list[OptimizerUnit]:
-        groups: list[list[Chunk]] = []
-        for optimizer_index, optimizer in enumerate(spec.optimizers):
-            params = self._chunks_of("param", optimizer_index)
-            groups += [[chunk] for chunk in params] if optimizer.elementwise else [params] if params else []
-        return [OptimizerUnit(spec, chunks, self.memory) for chunks in groups]
 
     # Values -----------------------------------------------------------------------------------------------------------
 
@@ -121,11 +165,11 @@ class ShardStore:
         return [self._archive.view(*span) for span in chunk.ranges(self._spec)]
 
     def values(self, chunk: Chunk) -> memoryview:
-        """Return a copy-on-write snapshot of a chunk's bytes."""
+        """Return a chunk's bytes, without copying them. Later updates do not change them."""
         return self.memory.snapshot(chunk.index)
 
     def remember(self, worker: int, optimizer_index: int = 0) -> None:
-        """Retain the weights from which `worker` computes its next gradient, for delay compensation."""
+        """Retain the weights from which `worker` computes its next gradient, to correct that if it is stale."""
         self.memory.remember(worker, [chunk.index for chunk in self._chunks_of("param", optimizer_index)])
 
     def forget(self, worker: int) -> None:
@@ -135,16 +179,23 @@ class ShardStore:
     # On disk ----------------------------------------------------------------------------------------------------------
 
     def save(self, newest: int = 0) -> ModelWriter:
-        """Snapshot the shard, to be written while training continues. Shared buffers come from group `newest`."""
+        """Snapshot the shard, to be written while training continues.
+
+        Args:
+            newest: The optimizer of the latest update. It has the current copy of the buffers that optimizers share.
+        """
         writer = ModelWriter(self._spec)
         for chunk in self.chunks:
-            if chunk.index in self.archived and self.is_initial(chunk):
+            if chunk.index in self.archived and self.is_initial(chunk):  # The checkpoint refers to the archive.
                 continue
-            if chunk.optimizer_index == newest or not self._is_shared(chunk):
-                values = self.memory.snapshot(chunk.index)
-                writer.add_values(chunk, values if self._updates else memoryview(bytes(values)))
+            if chunk.optimizer_index != newest and self._is_shared(chunk):
+                continue
+            values = self.memory.snapshot(chunk.index)
+            if not self._updates:  # Workers write to shared memory directly, so copy-on-write cannot protect it.
+                values = memoryview(bytes(values))
+            writer.add_values(chunk, values)
         for unit in self.units:
-            pin = unit.pin_state()
+            pin = unit.pin_state()  # While the writer holds it, steps leave the saved state tensors alone.
             for chunk in unit.chunks:
                 writer.add_state(chunk, unit.state(chunk), pin)
         for table in self.tables:
@@ -156,13 +207,7 @@ class ShardStore:
         """Load a checkpoint that any number of shards wrote. Raises SaveError."""
         self.versions[:] = versions
         for chunk in self.chunks:
-            ranges, is_archived = chunk.ranges(self._spec), chunk.index in self.archived
-            if is_archived and not any(saved.overrides(*span) for span in ranges):
-                continue
-            values = torch.cat([saved.values(*span) for span in ranges])
-            if not (is_archived and same_bytes(values, self._read_archived(chunk))):
-                self.load_archived(chunk)
-                self.memory.writable(chunk.index).copy_(values)
+            self._restore_values(saved, chunk)
         for unit in self.units:
             for chunk in unit.chunks:
                 states = (saved.state(*span) for span in chunk.ranges(self._spec))
@@ -171,8 +216,20 @@ class ShardStore:
             for rows in saved.rows(table.spec.name):
                 table.load_state_dict(rows)
 
+    def _restore_values(self, saved: SavedModel, chunk: Chunk) -> None:
+        """Load a chunk's saved values. An archived chunk that still has its initial values is left as it is."""
+        ranges = chunk.ranges(self._spec)
+        is_archived = chunk.index in self.archived
+        if is_archived and not any(saved.overrides(*span) for span in ranges):
+            return
+        values = torch.cat([saved.values(*span) for span in ranges])
+        if is_archived and same_bytes(values, self._read_archived(chunk)):
+            return
+        self.load_archived(chunk)
+        self.memory.writable(chunk.index).copy_(values)
+
     def _is_shared(self, chunk: Chunk) -> bool:
-        """Whether each optimizer group has a copy of these buffers."""
+        """Return whether the chunk holds buffers of which each optimizer has its own copy."""
         return chunk.kind == "buffer" and self._spec.buffers[chunk.slices[0].tensor].optimizer_index == ALL_OPTIMIZERS
 
     # Contributions ----------------------------------------------------------------------------------------------------
@@ -186,10 +243,18 @@ class ShardStore:
         lent: bool = False,
         coded: bool = False,
     ) -> None:
-        """Stage the gradients (or buffer values) of a chunk's slices at the positions `present` (None means all).
+        """Hold one chunk of a contribution: gradients, or the values of buffers.
 
-        The store takes ownership of the payload and may overwrite it. A `lent` payload is used only until
-        `copy_borrowed`. A `coded` one is decompressed. Raises FrameError if it does not match the chunk.
+        Args:
+            key: The contribution.
+            chunk: The chunk.
+            present: The positions of the chunk's slices that the payload holds. None means all.
+            payload: Their bytes. The store takes ownership, and may overwrite them.
+            lent: Whether the payload is in the worker's shared memory, and so is valid only until `copy_borrowed`.
+            coded: Whether the payload is compressed.
+
+        Raises:
+            FrameError: The payload does not match the chunk.
         """
         self.staged.add(key, chunk, present, payload, lent, coded)
 
@@ -209,13 +274,14 @@ class ShardStore:
 
     def reduce(self, terms: Sequence[Term], optimizer_index: int = 0) -> float:
         """Reduce the gradient ahead of `update`, and return its squared L2 norm on this shard. Raises FrameError."""
-        total = self._pending[optimizer_index] = PendingUpdate(self.staged.take(terms))
-        if total.terms:
+        pending = PendingUpdate(self.staged.take(terms))
+        self._pending[optimizer_index] = pending
+        if pending.terms:
             chunks = self._chunks_of("param", optimizer_index)
-            reduced = self._map(lambda chunk: self._reducer.chunk(chunk, total.terms), chunks)
-            total.chunks = {chunk.index: each for chunk, each in zip(chunks, reduced, strict=True)}
-        total.rows = self._reducer.rows(optimizer_index, total.terms)
-        return total.squared_norm(self._map)
+            reduced = self._map(lambda chunk: self._reducer.chunk(chunk, pending.terms), chunks)
+            pending.chunks = {chunk.index: gradient for chunk, gradient in zip(chunks, reduced, strict=True)}
+        pending.rows = self._reducer.rows(optimizer_index, pending.terms)
+        return pending.squared_norm(self._map)
 
     def update(
         self,
@@ -228,73 +294,82 @@ class ShardStore:
         table_lrs: Sequence[float] = (),
         optimizer_index: int = 0,
     ) -> Iterator[tuple[Chunk, ...]]:
-        """Step one optimizer to `version`, yielding each updated chunk. The caller must exhaust the iterator.
-
-        The gradient is the weighted sum of `terms` in order, times `grad_scale`, clamped to ±`clip_value`. The terms
-        are consumed. `groups` has the hyperparameters, whose learning rates are multiplied by `lr_scale`.
+        """Take one optimizer step, and yield the chunks as they are done. The caller must exhaust the iterator.
 
         Parameters without any gradient are skipped. Floating-point and complex buffers get the weighted average. Other
         buffers come from the first contributor with the largest step.
 
-        Raises FrameError if a term's data is missing, and OptimizerError if the step fails.
+        Args:
+            terms: The staged contributions and their coefficients. They are added in this order, and consumed.
+            version: The optimizer's number of updates after this one.
+            groups: The hyperparameters of each param group.
+            lr_scale: A factor for all learning rates.
+            grad_scale: A factor for the summed gradient, which clips it by norm.
+            clip_value: The scaled gradient is then clamped to plus or minus this value.
+            table_lrs: The learning rate of each table, if they are given.
+            optimizer_index: The optimizer to step.
+
+        Raises:
+            FrameError: A term's data is missing.
+            OptimizerError: The step has failed.
         """
-        total = self._pending.pop(optimizer_index, None) or PendingUpdate(self.staged.take(terms))
-        for chunk in self._chunks_of("buffer", optimizer_index):
-            self._average_buffers(chunk, total.terms)
-        self._update_tables(optimizer_index, total, version, table_lrs, lr_scale, grad_scale, clip_value)
-        yield tuple(self._chunks_of("buffer", optimizer_index))
+        settings = StepSettings(
+            groups=groups, table_lrs=table_lrs, lr_scale=lr_scale, grad_scale=grad_scale, clip_value=clip_value
+        )
+        pending = self._pending.pop(optimizer_index, None)
+        if pending is None:
+            pending = PendingUpdate(self.staged.take(terms))
 
-        def step(unit: OptimizerUnit) -> tuple[Chunk, ...]:
-            self._step(unit, self._gradients(unit, total), groups, lr_scale, grad_scale, clip_value)
-            return unit.chunks
+        buffers = self._chunks_of("buffer", optimizer_index)
+        for chunk in buffers:
+            self._average_buffers(chunk, pending.terms)
+        self._update_tables(optimizer_index, version, pending, settings)
+        yield tuple(buffers)  # Even without buffers: the caller relies on this yield to know that the terms are taken.
 
+        # Each chunk is summed, stepped and sent while it is in the CPU's cache. The units go in batches of one for each
+        # thread, so that no thread is at work while the caller uses the store.
         units = [unit for unit in self.units if unit.chunks[0].optimizer_index == optimizer_index]
-        for start in range(0, len(units), self.threads):  # No thread is at work while the caller uses the store.
-            yield tuple(itertools.chain(*self._map(step, units[start : start + self.threads])))
+        for start in range(0, len(units), self.threads):
+            batch = units[start : start + self.threads]
+            self._map(lambda unit: self._step(unit, pending, settings), batch)
+            yield tuple(chunk for unit in batch for chunk in unit.chunks)
         self.versions[optimizer_index] = version
 
-    def _gradients(self, unit: OptimizerUnit, total: PendingUpdate) -> Mapping[int, Sequence[Packed]]:
-        """Return the reduced gradients of a unit, by chunk index."""
-        if total.chunks or not total.terms:
-            return total.chunks
-        add_up = self._reducer.in_scratch if len(unit.chunks) == 1 else self._reducer.chunk
-        return {chunk.index: add_up(chunk, total.terms) for chunk in unit.chunks}
+    def _step(self, unit: OptimizerUnit, pending: PendingUpdate, settings: StepSettings) -> None:
+        """Scale and clamp a unit's summed gradients, and step its optimizer."""
+        reduced = self._gradients(unit, pending)
+        gradients: dict[int, list[Packed]] = {}
+        with torch.no_grad():
+            for chunk in unit.chunks:
+                dtype = dtype_of(chunk.dtype)
+                gradients[chunk.index] = []
+                for packed in reduced.get(chunk.index, ()):
+                    values = weighted_sums.scale_and_clip(
+                        packed.values, dtype, settings.grad_scale, settings.clip_value
+                    )
+                    gradients[chunk.index].append(Packed(packed.positions, values))
+            unit.step(gradients, settings.groups, settings.lr_scale)
 
-    @torch.no_grad()
-    def _step(
-        self,
-        unit: OptimizerUnit,
-        reduced: Mapping[int, Sequence[Packed]],
-        groups: Sequence[Mapping[str, Any]],
-        lr_scale: float,
-        scale: float,
-        clip_value: float | None,
-    ) -> None:
-        gradients = {}
-        for chunk in unit.chunks:
-            dtype = dtype_of(chunk.dtype)
-            found = reduced.get(chunk.index, ())
-            gradients[chunk.index] = [
-                Packed(p.positions, weighted_sums.scale_and_clip(p.values, dtype, scale, clip_value)) for p in found
-            ]
-        unit.step(gradients, groups, lr_scale)
+    def _gradients(self, unit: OptimizerUnit, pending: PendingUpdate) -> Mapping[int, Sequence[Packed]]:
+        """Return the summed gradients of a unit, by chunk index."""
+        if pending.chunks or not pending.terms:  # `reduce` has summed them, or there are none.
+            return pending.chunks
+        # A thread's scratch memory holds one chunk, so a unit with several needs new memory.
+        add_up = self._reducer.in_scratch if len(unit.chunks) == 1 else self._reducer.chunk
+        return {chunk.index: add_up(chunk, pending.terms) for chunk in unit.chunks}
 
     @torch.no_grad()
     def _update_tables(
-        self,
-        optimizer_index: int,
-        total: PendingUpdate,
-        version: int,
-        lrs: Sequence[float],
-        lr_scale: float,
-        scale: float,
-        clip_value: float | None,
+        self, optimizer_index: int, version: int, pending: PendingUpdate, settings: StepSettings
     ) -> None:
-        merged = self._reducer.rows(optimizer_index, total.terms) if total.rows is None else total.rows
-        for index, (ids, gradients) in merged.items():
+        rows = pending.rows
+        if rows is None:
+            rows = self._reducer.rows(optimizer_index, pending.terms)
+        for index, (ids, summed) in rows.items():
             table = self.tables[index]
-            gradients = weighted_sums.scale_and_clip(gradients, gradients.dtype, scale, clip_value)
-            table.update(ids, gradients, version, lrs[index] if lrs else None, lr_scale)
+            gradients = weighted_sums.scale_and_clip(summed, summed.dtype, settings.grad_scale, settings.clip_value)
+            lr = settings.table_lrs[index] if settings.table_lrs else None
+            table.update(ids, gradients, version, lr, settings.lr_scale)
             if version % EVICT_EVERY == 0:
                 table.evict(version)
 
@@ -305,14 +380,14 @@ class ShardStore:
             return
         flat = self.memory.writable(chunk.index)
 
-        def values(term: StagedTerm) -> torch.Tensor:
-            return term.chunk(chunk).values if term.chunk(chunk).positions else flat.clone()
+        def values_of(term: StagedTerm) -> torch.Tensor:
+            sent = term.chunk(chunk)
+            return sent.values if sent.positions else flat.clone()
 
         if flat.is_floating_point() or flat.is_complex():
-            weight = sum(term.coefficient for term in terms)
-            flat.copy_(weighted_sums.buffer_mean([(term.coefficient / weight, values(term)) for term in terms]))
-        else:
-            flat.copy_(values(max(terms, key=lambda term: term.key[-1])))
-
-    def _chunks_of(self, kind: Kind, optimizer_index: int) -> list[Chunk]:
-        return [chunk for chunk in self.chunks if chunk.kind == kind and chunk.optimizer_index == optimizer_index]
+            total = sum(term.coefficient for term in terms)
+            weighted = [(term.coefficient / total, values_of(term)) for term in terms]
+            flat.copy_(weighted_sums.buffer_mean(weighted))
+        else:  # Counters, such as `num_batches_tracked`, are never averaged.
+            furthest = max(terms, key=lambda term: term.step)
+            flat.copy_(values_of(furthest))
