@@ -20,7 +20,7 @@ OTHER_COMMANDS = (
 )
 WORKER_METHODS = ("train/worker.py", "split_worker/loop/worker.py", "train/micro_batches.py")
 PLAIN_LOOPS = (
-    *("train/data/loader.py", "train/data/in_flight_batches.py", "train/checks/data_usage.py"),
+    *("train/data/loader.py", "train/data/batch_weigher.py", "train/checks/data_usage.py"),
     "train/resume/step_loops.py",
 )
 AFTER_A_CALL = (

@@ -53,7 +53,7 @@ class WorkerContext:
     loops: StepLoops = field(init=False)
 
     def __post_init__(self) -> None:
-        self.loops = StepLoops(self.state, self.in_flight.mark_save_point)
+        self.loops = StepLoops(self.state, self.in_flight.history.mark_save_point)
 
     def check_position_known(self) -> None:
         """Raise DataError if the job saves checkpoints, but its loop has no position to record."""

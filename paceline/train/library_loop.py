@@ -153,18 +153,19 @@ class RunLoop(LibraryLoop):
         self._progress.on_batch(epoch, share)
 
     def expect_examples(self, examples: int | None) -> None:
-        self._in_flight.library_examples, self._in_flight.is_batch_used = examples, examples is None
+        self._in_flight.weigher.library_examples = examples
+        self._in_flight.is_batch_used = examples is None
 
     def begin_step(self, number: int, total: int) -> None:
         self._progress.library_step = number, total
 
     def record_batch(self, weight: float, examples: int, length: int) -> None:
         self._stepper.add_weight(weight)
-        self._in_flight.add_examples(examples)
+        self._in_flight.weigher.add_examples(examples)
 
     def record_unweighted(self, examples: int) -> None:
-        self._in_flight.add_weight(examples)
-        self._in_flight.add_examples(examples)
+        self._in_flight.weigher.add_weight(examples)
+        self._in_flight.weigher.add_examples(examples)
 
     def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
         self._stepper.expect_passes(count, batches)

@@ -175,7 +175,7 @@ class Preparation:
         context.client.protocol.weights = ExchangeWeightSync(exchange, stepper.rejoin)
         context.state.attach(exchange, model, optimizers, self._loader, stepper, context.job)
         with following_weights(optimizers if is_independent else ()):
-            result = exchange.join(model, optimizers, data, context.in_flight.expected_weight)
+            result = exchange.join(model, optimizers, data, context.in_flight.weigher.expected_weight)
         context.model, context.in_flight.stopped = model, result.stop
         if isinstance(self._source, DispatchedSource):
             self._source.rounds = result.rounds

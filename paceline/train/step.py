@@ -118,11 +118,11 @@ class Stepper:
         self._overflows, self._attempts = self._overflows + skipped, self._attempts + 1
         exchange.wait()
         contribute = functools.partial(self._contribute, optimizer_index, skipped)
-        if client.try_or_rejoin(contribute, is_stale=self._in_flight.is_lost(optimizer_index)):
+        if client.try_or_rejoin(contribute, is_stale=self._in_flight.grants.is_step_lost(optimizer_index)):
             if self._context.loader is None:  # a loader raises it between batches instead
                 client.raise_if_interrupted()
             return
-        if grants := self._in_flight.drop(optimizer_index):
+        if grants := self._in_flight.grants.drop_step(optimizer_index):
             client.send(m.ReturnBatches(grants))
         self.windows[optimizer_index].tables.clear()
         exchange.discard(optimizer_index)
@@ -165,7 +165,7 @@ class Stepper:
         weight = 0.0 if skipped else weight
         self.statistics.on_weight(weight)
         earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
-        self._examples[optimizer_index] = earlier + (self._in_flight.examples if weight else 0.0)
+        self._examples[optimizer_index] = earlier + (self._in_flight.weigher.step_examples if weight else 0.0)
         for observe in self.observers:
             observe(optimizer_index, weight, skipped)
         if (contribution := self._build_contribution(optimizer_index, weight)) is None:
@@ -202,7 +202,7 @@ class Stepper:
 
     def _warn_if_window_is_uneven(self) -> None:
         """A sum of means has one weight in the average, so all workers' batches must be in the same proportion."""
-        sizes, loader, workers = self._in_flight.sizes, self._context.loader, self._job.max_workers
+        sizes, loader, workers = self._in_flight.weigher.step_sizes, self._context.loader, self._job.max_workers
         if len(sizes) < 2 or loader is None or self._has_warned_of_sizes or not self.shares_steps:
             return
         spec = loader.source.spec
@@ -220,7 +220,7 @@ class Stepper:
             gradients, weight = window.close()
         rows = window.tables.take() if weight > 0 else ()
         inputs = self.fingerprint.take() if self.fingerprint is not None else ""
-        grants, limits = tuple(self._in_flight.grants), (window.max_norm, window.max_value)
+        grants, limits = tuple(self._in_flight.grants.used), (window.max_norm, window.max_value)
         done = max(self._context.exchange.steps[optimizer_index], self._context.epoch * self.steps_per_epoch)
         total = self.expected_steps or self.expected_epochs * self.steps_per_epoch
         examples = self._examples[optimizer_index]
@@ -234,8 +234,8 @@ class Stepper:
         self.windows[optimizer_index].clear(result.norm)
         self.clipper.is_immediate = False
         if self.schedule_checks:
-            self.schedule_checks[optimizer_index].on_step(max(self._job.accumulate, len(self._in_flight.grants)))
-        self._in_flight.clear()
+            self.schedule_checks[optimizer_index].on_step(max(self._job.accumulate, len(self._in_flight.grants.used)))
+        self._in_flight.grants.clear_used()
         self._in_flight.stopped |= result.stop
         context.meter.stepped(
             context.log,
@@ -260,7 +260,7 @@ class Stepper:
         self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
         if hashes := self.random_check.on_step(context.epoch):
             self._compare_random_states(hashes)
-        examples = self._in_flight.examples / self._job.parallel.fsdp
+        examples = self._in_flight.weigher.step_examples / self._job.parallel.fsdp
         self.reduction_check.on_step(examples, self.padding_check.is_active, ignores_scale)
         if weight and context.loader is not None:
             self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
@@ -280,14 +280,14 @@ class Stepper:
             rest, readers = 0 if spec.drop_last else rest, job.workers * job.parallel.fsdp
             if rest % readers or 0 < rest < MIN_SPLIT_BATCH * readers or len(loader.source) != full + bool(rest):
                 return False  # The workers' shares of a step differ.
-        elif not self.reduction_check.is_usual_size(self._in_flight.examples / job.parallel.fsdp):
+        elif not self.reduction_check.is_usual_size(self._in_flight.weigher.step_examples / job.parallel.fsdp):
             return False
         return is_scale_invariant(self.optimizers[optimizer_index])
 
     def _compare_rows(self) -> None:
         """A script that slices its own data may give the workers unequal batches, whose weights only it knows."""
         rows = 0 if self.fingerprint is None else self.fingerprint.first_rows
-        is_unweighted = self._context.loader is None and not self._in_flight.is_weighted
+        is_unweighted = self._context.loader is None and not self._in_flight.weigher.is_weighted
         is_compared = self._job.on_mismatch != "ignore" and self._job.parallel.ranks == 1 and self.shares_steps
         if rows and is_unweighted and is_compared:
             self._context.client.send(m.UnweightedRows(rows))
@@ -370,12 +370,12 @@ class Stepper:
         return False
 
     def on_zero_grad(self, optimizer_index: int) -> None:
-        self._in_flight.forget(optimizer_index)
+        self._in_flight.history.forget_gradients(optimizer_index)
         self.kept_check.on_reset(optimizer_index)
 
     def add_weight(self, amount: float) -> None:
         self.padding_check.is_active = False
-        self._in_flight.add_weight(amount)
+        self._in_flight.weigher.add_weight(amount)
 
     def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
         """See `Worker.prefetch`."""
@@ -416,7 +416,7 @@ class Stepper:
             for window in self.windows:
                 window.clear()
             self._micro_batches, self._in_flight.is_in_window = 0, False
-            self._in_flight.mark_lost()
+            self._in_flight.grants.mark_lost()
 
     def rejoin(self) -> None:
         """Rejoin after a timeout."""

@@ -123,13 +123,13 @@ class SharedStatistics:
         if loader is not None:
             has_batch = loader.is_iterating and not loader.is_evaluating
         else:
-            has_batch = not context.in_lockstep or context.in_flight.library_examples is not None
+            has_batch = not context.in_lockstep or context.in_flight.weigher.library_examples is not None
         return self._is_active and not context.state.is_replaying and (has_batch or torch.is_grad_enabled())
 
     def batch_norm(self, index: int, *operands: Any) -> Tensor:
         """Call `whole_batch_norm` for the layer with this index."""
         in_flight, has_graph = self._context.in_flight, torch.is_grad_enabled()
-        is_filler, scripts_scale = in_flight.library_examples == 0, object_registry.loss_scale()
+        is_filler, scripts_scale = in_flight.weigher.library_examples == 0, object_registry.loss_scale()
         met: dict[int, Any] = {}
 
         def forward(own: Tensor) -> list[Tensor]:
@@ -146,7 +146,7 @@ class SharedStatistics:
             if len(met) == 1 or not self._is_active:
                 return [own]
             name = f"the gradient of call {met[min(met)][0]} of worker {min(met)}"
-            weight = 0.0 if is_filler else in_flight.current_weight
+            weight = 0.0 if is_filler else in_flight.weigher.current_weight
             # A gradient enters the average times its worker's weight, and without its worker's loss scale.
             factor = weight / (scripts_scale * self._loss_scale())
             found = self._meet(name, (BACKWARD, -index), _encode(own * factor) if weight else b"")

@@ -69,7 +69,7 @@ def _check_supported(context: WorkerContext, stepper: Stepper) -> None:
     if context.loader is not None and context.loader.is_iterating:
         what = "prepare() was called again during a pass over the prepared loader"
         raise ModelError(what, "leave the loop first, and close any iterator of the loader that the script holds")
-    if context.in_flight.has_stated_weight or any(window.weight for window in stepper.windows):
+    if context.in_flight.weigher.has_stated_weight or any(window.weight for window in stepper.windows):
         what = "a new training phase would start between a backward pass and its optimizer step"
         raise ModelError(what, "call prepare() or add_param_group() after optimizer.step()")
 

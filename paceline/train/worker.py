@@ -225,7 +225,7 @@ class Worker(BaseWorker):
     def _weighted_backward(self, loss: BatchLoss) -> torch.Tensor:
         self._stepper.has_worker_backward = True
         if (self.job.parallel.micro_batches or self.job.parallel.pipeline) > 1:
-            loss.check_divisible(self._context.in_flight.has_stated_weight)
+            loss.check_divisible(self._context.in_flight.weigher.has_stated_weight)
         with contextlib.ExitStack() as stack:
             for window in self._stepper.windows:
                 stack.enter_context(window.gradients.as_one_pass())
@@ -246,7 +246,7 @@ class Worker(BaseWorker):
         if not stepper.shares_steps:
             return
         self._context.in_flight.pool("worker.average_gradients()")
-        weight = self._context.in_flight.pending_weight()
+        weight = self._context.in_flight.weigher.pending_weight()
         gather = functools.partial(self._gather, "average_gradients()", timeout_s=1800, per_rank=False, is_of_step=True)
         with self.whole_parameters():
             named = {name: each for name, each in model.named_parameters() if each.requires_grad}

@@ -45,14 +45,14 @@ class Loop:
         self.model.zero_grad()
         if self.is_sparse:
             self.tables.has_gradients = False
-            self.drawn.forget()
+            self.drawn.history.forget_gradients()
 
     def step(self) -> tuple[float, list[int], list[int]]:
         """The step's weight, its grants, and those of the batches that it left out."""
-        weight, grants = self.drawn.take_weight(), self.drawn.grants
-        self.drawn.clear()
+        weight, grants = self.drawn.take_weight(), self.drawn.grants.used
+        self.drawn.grants.clear_used()
         self.tables.has_gradients = False
-        return weight, grants, list(self.drawn.pop_skipped_grants())
+        return weight, grants, list(self.drawn.grants.pop_skipped())
 
 
 STEPS: dict[str, tuple[str, list[tuple[float, list[int], list[int]]]]] = {
@@ -94,7 +94,7 @@ def test_step_weight_is_the_size_of_its_batches(
         elif word.isdigit():
             loop.draw(int(word))
         elif word[0] == "w":
-            loop.drawn.add_weight(float(word[1:]))
+            loop.drawn.weigher.add_weight(float(word[1:]))
         else:
             {"b": loop.backward, "z": loop.zero_grad}[word]()
     assert made == steps
@@ -102,7 +102,7 @@ def test_step_weight_is_the_size_of_its_batches(
 
 def test_merged_batches_warn(monkeypatch: pytest.MonkeyPatch) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr("paceline.train.data.in_flight_batches.notice", warnings.append)
+    monkeypatch.setattr("paceline.train.data.batch_weigher.notice", warnings.append)
     Turns().play("3 3 w6 bg sg zg " * 3)
     Turns().play("3 bg sg zg 9 3 bg sg zg " * 9)
     assert not warnings
@@ -129,19 +129,19 @@ class Turns:
                 self.drawn.add(int(word), grants)
                 grants += 1
             elif word[0] == "w":
-                self.drawn.add_weight(float(word[1:]))
+                self.drawn.weigher.add_weight(float(word[1:]))
             elif word[0] == "b":
                 sum(self.models[name](torch.ones(1, 1)).sum() for name in word[1:]).backward()
             for name in word[1:] if word[0] in "szZ" else "":
                 optimizer_index = list(self.models).index(name)
                 if word[0] == "s":
                     weight = self.drawn.take_weight(optimizer_index)
-                    made.append((name, weight, self.drawn.grants, list(self.drawn.pop_skipped_grants())))
-                    self.drawn.clear()
+                    made.append((name, weight, self.drawn.grants.used, list(self.drawn.grants.pop_skipped())))
+                    self.drawn.grants.clear_used()
                 else:
                     self.models[name].zero_grad()
                 if word[0] == "Z":
-                    self.drawn.forget(optimizer_index)
+                    self.drawn.history.forget_gradients(optimizer_index)
         return made
 
 
@@ -172,7 +172,7 @@ def test_of_several_optimizers_each_weighs_its_own(script: str, steps: list[Any]
 def test_an_optimizer_that_never_steps_costs_nothing() -> None:
     turns = Turns()
     turns.play("3 bgd sd " * 1000)
-    assert len(turns.drawn._batches) < 5
+    assert len(turns.drawn.history.batches) < 5
 
 
 def by_hand(loop: Loop) -> None:
@@ -228,7 +228,7 @@ def test_gradients_left_over_count_in_the_next_epoch() -> None:
     loop = Loop()
     loop.draw(3)
     loop.backward()
-    assert loop.drawn.release_grants() == (0,)
+    assert loop.drawn.grants.release() == (0,)
     loop.drawn.finish_pass()
     loop.drawn.begin_pass()
     loop.draw(4)

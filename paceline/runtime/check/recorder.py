@@ -79,7 +79,7 @@ class Recorder:
         return values
 
     def _on_batch(self, batch: Any) -> None:
-        call, number = self._calls[-1], self._context.in_flight._pass_index
+        call, number = self._calls[-1], self._context.in_flight.history.pass_index
         try:
             call.batches.append({"data": to_plain(batch), "pass": number, "random": rng_state.states()})
         except NotComparable as reason:

@@ -7,7 +7,7 @@ and the tracking uses only the pooled values.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from msgspec import Struct
@@ -23,6 +23,8 @@ from paceline.split_worker.loop.batch_weight import BatchWeight
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.metrics import LogCall, write_means
 from paceline.train import rng_state
+from paceline.train.data.batch_history import BatchHistory
+from paceline.train.data.batch_weigher import BatchWeigher
 from paceline.train.data.gradient_tracker import GradientTracker, SparseArrivals
 from paceline.train.data.in_flight_batches import InFlightBatches
 
@@ -84,10 +86,50 @@ class PooledTracker(GradientTracker):
         super().new_passes()
 
 
+class PooledWeigher(BatchWeigher):
+    """Holds back what this rank states as `own_weight` and `own_examples`, until the ranks pool their values.
+
+    `readers` has one rank for each different batch. The other ranks repeat a reader's values, so they do not count.
+    """
+
+    def __init__(self, history: BatchHistory, rank_weight: BatchWeight, readers: Sequence[int]) -> None:
+        super().__init__(history)
+        self.own_weight: float | None = None
+        self.own_examples: float | None = None
+        self._rank_weight = rank_weight
+        self._readers = readers
+
+    def add_weight(self, amount: float) -> None:
+        self.own_weight = (self.own_weight or 0.0) + self._rank_weight.add(amount)
+
+    def add_examples(self, examples: float) -> None:
+        self.own_examples = (self.own_examples or 0.0) + examples
+
+    @property
+    def has_stated_weight(self) -> bool:
+        return self.own_weight is not None
+
+    def clear_own(self) -> None:
+        self.own_weight = None
+        self.own_examples = None
+
+    def add_pooled_weights(self, by_rank: list[float | None]) -> None:
+        if all(weight is None for weight in by_rank):
+            return
+        if None in by_rank:
+            what = f"rank {by_rank.index(None)} of a worker did not call worker.weight(), but another rank did"
+            raise DataError(what, "call it on every rank, with 0 if the batch has nothing to count")
+        super().add_weight(sum(by_rank[rank] or 0.0 for rank in self._readers))
+
+    def add_pooled_examples(self, examples: float | None) -> None:
+        if examples is not None:
+            super().add_examples(examples)
+
+
 class SplitInFlightBatches(InFlightBatches):
     """Its sizes and weights are those of the whole worker, and `rank_weight` has this rank's share."""
 
-    _trackers: Sequence[PooledTracker]
+    weigher: PooledWeigher
 
     def __init__(self, client: SplitClient, log: EventLog) -> None:
         self._client, self._mesh, self._log = client, client.mesh, log
@@ -98,19 +140,12 @@ class SplitInFlightBatches(InFlightBatches):
         self._offers = same_inputs.BatchOffers()
         self.always_sends_random_states = False
         self._readers = same_inputs.first_readers(self._mesh)
-        self._stated: float | None = None
-        self._stated_examples: float | None = None
+        self.weigher = PooledWeigher(self.history, self.rank_weight, self._readers)
         self._logged: list[LogCall] = []
 
-    def add_weight(self, amount: float) -> None:
-        self._stated = (self._stated or 0.0) + self.rank_weight.add(amount)
-
-    def add_examples(self, examples: float) -> None:
-        self._stated_examples = (self._stated_examples or 0.0) + examples
-
     @property
-    def has_stated_weight(self) -> bool:
-        return self._stated is not None
+    def _trackers(self) -> Sequence[PooledTracker]:
+        return cast("Sequence[PooledTracker]", self.history.trackers)
 
     def log(self, call: LogCall) -> None:
         """Queue a call for the next pooling, so that one rank alone may log."""
@@ -139,31 +174,31 @@ class SplitInFlightBatches(InFlightBatches):
         ]
         self.rank_weight.warn_if_ahead(self.model_calls.rows)
         self.rank_weight.check(max((status.passes for status in gradients), default=0))
-        own = Observations(gradients, self._stated, self._logged, self.wants_stop, extra, self._stated_examples)
+        own = Observations(
+            gradients=gradients,
+            stated_weight=self.weigher.own_weight,
+            logged=self._logged,
+            wants_stop=self.wants_stop,
+            extra=extra,
+            stated_examples=self.weigher.own_examples,
+        )
         ranks: list[Observations] = self._mesh.all_gather(place, own, Observations)
-        self._stated, self._stated_examples, self._logged, self.wants_stop = None, None, [], False
+        self.weigher.clear_own()
+        self._logged = []
+        self.wants_stop = False
         self.model_calls.passes.clear()
 
-        self._add_stated([rank.stated_weight for rank in ranks])
+        self.weigher.add_pooled_weights([rank.stated_weight for rank in ranks])
         for rank in self._readers:
-            if (examples := ranks[rank].stated_examples) is not None:
-                super().add_examples(examples)
+            self.weigher.add_pooled_examples(ranks[rank].stated_examples)
         for index, tracker in enumerate(self._trackers):
             tracker.adopt([rank.gradients[index] for rank in ranks])
-        self._poll_gradients()
+        self.history.poll()
         if self._mesh.is_leader:
             write_means(self._log, [rank.logged for rank in ranks])
         if any(rank.wants_stop for rank in ranks):
             self._client.send(m.Stop())
         return [rank.extra for rank in ranks]
-
-    def _add_stated(self, weights: list[float | None]) -> None:
-        if all(weight is None for weight in weights):
-            return
-        if None in weights:
-            what = f"rank {weights.index(None)} of a worker did not call worker.weight(), but another rank did"
-            raise DataError(what, "call it on every rank, with 0 if the batch has nothing to count")
-        super().add_weight(sum(weights[rank] or 0.0 for rank in self._readers))
 
     def after_batch(self) -> None:
         if self.steps != self._steps_at_batch:  # The step has pooled.
@@ -178,21 +213,20 @@ class SplitInFlightBatches(InFlightBatches):
 
         They all run the same script on the same batch. The step corrects a pass that has not reached an optimizer.
         """
-        self._add_stated([self._stated])
-        if self._stated_examples is not None:
-            super().add_examples(self._stated_examples)
+        self.weigher.add_pooled_weights([self.weigher.own_weight])
+        self.weigher.add_pooled_examples(self.weigher.own_examples)
         for tracker in self._trackers:
             tracker.adopt([GradientStatus(len(self.model_calls.passes), exist=True)])
-        self._stated = self._stated_examples = None
+        self.weigher.clear_own()
         self.model_calls.passes.clear()
-        self._poll_gradients()
+        self.history.poll()
 
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
         mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
         hashes = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())] if is_shared else [0, 0]
-        size = 0 if examples == 0 else self.size_of(batch, examples)
+        size = 0 if examples == 0 else self.weigher.size_of(batch, examples)
         own = [size, order_digest, *hashes]
-        is_settled = not (self.model_calls.passes or any(each.reached for each in self._batches))
+        is_settled = not (self.model_calls.passes or any(each.reached for each in self.history.batches))
         if mesh.backlog.is_accumulating:
             self._count_alone()
         if isinstance(mesh, LinkMesh) and (

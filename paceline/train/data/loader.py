@@ -197,7 +197,7 @@ class EpochIterator:
         self._warn_unstepped_tail()
         is_new = self._is_over or self._in_flight.is_used
         self._peeks = 0 if is_new else self._peeks + 1
-        self._give_back(self._in_flight.release_grants(), skip=is_new or self._peeks > MAX_PEEKS)
+        self._give_back(self._in_flight.grants.release(), skip=is_new or self._peeks > MAX_PEEKS)
         self._in_flight.begin_pass()
         self.epoch += is_new
         self.is_evaluating = False
@@ -234,7 +234,7 @@ class EpochIterator:
             self._carried_at = self._in_flight.steps
         self._is_over = self._in_flight.stopped
         if not self._is_over:
-            self._give_back((*self._in_flight.release_grants(), *self.source.pop_unread_grants()), skip=True)
+            self._give_back((*self._in_flight.grants.release(), *self.source.pop_unread_grants()), skip=True)
             with self._meter.loading():
                 granted = self._client.run(self._client.protocol.wait_for_batch(self.epoch))
             if granted is not None:
@@ -265,7 +265,7 @@ class EpochIterator:
             if self._client.protocol.owns_batch(grant):
                 self._in_flight.is_last = self._look_ahead and ahead is NOTHING
                 batch = self._in_flight.receive(_unmarked(batch), examples, grant, self.source.order_digest)
-                self._in_flight.is_filler = is_filler
+                self._in_flight.weigher.is_filler = is_filler
                 for observe in self.observers:
                     observe(batch)
                 share = self.source.share_read(self._read + 1, length) if length else None
@@ -280,7 +280,7 @@ class EpochIterator:
                 self._state.after_batch()
                 self._in_flight.after_batch()
                 self._client.raise_if_interrupted()
-                self._give_back(self._in_flight.pop_skipped_grants(), skip=True)
+                self._give_back(self._in_flight.grants.pop_skipped(), skip=True)
             self._read += 1
             batch = ahead if look_ahead else self._next(batches)
 
