@@ -65,6 +65,13 @@ class WorkerContext:
     def epoch(self) -> int:
         return self.loader.epoch if self.loader is not None else 0
 
+    @property
+    def shares_steps(self) -> bool:
+        """Whether each update is currently the average of all workers' gradients."""
+        workers_are_in_step = self.job.max_workers > 1 and self.job.when.in_step
+        exchange = self.exchange
+        return workers_are_in_step and exchange.optimizer_home != "independent" and not exchange.steps_locally
+
     def prepared_model(self, call: str, fix: str = "prepare the model first") -> nn.Module:
         """Return the model, or raise ModelError because `call` came too early."""
         if self.model is None:

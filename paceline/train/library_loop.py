@@ -167,22 +167,6 @@ class RunLoop(LibraryLoop):
         self._in_flight.weigher.add_weight(examples)
         self._in_flight.weigher.add_examples(examples)
 
-    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
-        self._stepper.expect_passes(count, batches)
-
-    def take_pass(self, batch: Any) -> LibraryPass | None:
-        return self._stepper.take_pass(batch)
-
-    def share_evaluation(self) -> EvaluationInTurns | None:
-        return self._stepper.share_evaluation()
-
-    def compute_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
-        return self._stepper.library_loss(function, batch)
-
-    @property
-    def has_deferred_gradients(self) -> bool:
-        return self._stepper.has_deferred_gradients
-
     @property
     def has_only_copy(self) -> bool:
         return self._context.job.parallel.ranks > 1

@@ -104,7 +104,7 @@ class Preparation:
         # These read the state dict, which a split model would have to gather.
         context.state.names = spec_names(self._model)
         context.pretrained = describe_pretrained(self._model) if context.rank == 0 else None
-        self._stepper.watch_hooks(self._model)
+        self._stepper.checks.watch_hooks(self._model)
         self._transform_model()
 
     def _transform_model(self) -> None:
@@ -194,19 +194,21 @@ class Preparation:
             stepper.windows.append(self._make_window(trained, SparseGradients(tables)))
         if context.job.max_workers > 1 and context.job.on_mismatch != "ignore":
             pairs = enumerate(zip(optimizers, stepper.windows, strict=True))
-            stepper.recorders = [SettingsRecorder(context, model, each, i, window) for i, (each, window) in pairs]
+            stepper.checks.recorders = [
+                SettingsRecorder(context, model, each, i, window) for i, (each, window) in pairs
+            ]
         stepper.optimizers = [] if getattr(model, "hides_learning_rate", False) is True else optimizers
         context.in_flight.watch([window.gradients for window in stepper.windows])
         stepper.clipper.watch(model, is_independent)
         buffers = [buffer.name for buffer in spec.buffers]
-        stepper.buffer_check.watch(model, buffers)
-        context.phase_cleanup.callback(stepper.buffer_check.close)
+        stepper.checks.buffers.watch(model, buffers)
+        context.phase_cleanup.callback(stepper.checks.buffers.close)
         if context.job.max_workers > 1:
-            stepper.mask_check = BlendedMaskCheck(stepper.report, model, buffers)
+            stepper.checks.masks = BlendedMaskCheck(stepper.checks.report, model, buffers)
         if context.job.max_workers * context.job.parallel.fsdp > 1 and context.job.on_mismatch != "ignore":
             # Libraries seed their ranks as under DDP, and workers that are threads have only one generator.
             is_own_process = threading.current_thread() is threading.main_thread()
-            stepper.random_check.is_active = is_own_process and not context.in_lockstep
+            stepper.checks.random_numbers.is_active = is_own_process and not context.in_lockstep
         if context.job.on_nan == "skip":
             stepper.stats_guard = RunningStatsGuard(model, buffers)
 
@@ -274,20 +276,19 @@ class Preparation:
         context.loader.on_progress = context.progress.on_batch
         if job.command:
             context.loader.on_replayed_epoch = lambda: notice(REPLAYED_EPOCH)
-        checks = stepper.loader_check, stepper.padding_check, stepper.fetch_check, stepper.counter_check
-        context.loader.observers += [check.on_batch for check in checks]
-        stepper.fetch_check.is_active = state.is_tracked
+        checks = stepper.checks
+        batch_checks = checks.loader, checks.padding, checks.fetch_order, checks.step_counters
+        context.loader.observers += [check.on_batch for check in batch_checks]
+        checks.fetch_order.is_active = state.is_tracked
         if self._shard:
             context.loader.on_epoch_end = stepper.check_missed_steps
-        stepper.loader_check.is_active = (
-            self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
-        )
+        checks.loader.is_active = self._shard and job.max_workers * job.parallel.fsdp > 1 and not state.is_replaying
         wrapped = wrap_loader(context.loader, self._loader)
         with contextlib.suppress(TypeError):  # no len()
             whole = len(self._loader) if job.batch_size else source.unsharded_len()
-            stepper.steps_per_epoch = -(-len(source) // job.accumulate)
+            stepper.expected.steps_per_epoch = -(-len(source) // job.accumulate)
             if not state.is_replaying:
-                stepper.schedule_checks = [ScheduleLengthCheck(each, whole, len(source)) for each in self._optimizers]
+                checks.schedules = [ScheduleLengthCheck(each, whole, len(source)) for each in self._optimizers]
         return wrapped
 
     def _add_hooks(self, prepared: Sequence[PreparedOptimizer]) -> None:
@@ -296,15 +297,17 @@ class Preparation:
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
-        stepper.kept_check.is_active = job.max_workers > 1 or self._context.state.is_tracked
-        if job.accumulate * job.parallel.fsdp > 1 or stepper.kept_check.is_active:
-            cleanup.enter_context(backward_passes.observing(stepper.before_backward, stepper.after_backward))
+        stepper.checks.kept_gradients.is_active = job.max_workers > 1 or self._context.state.is_tracked
+        if job.accumulate * job.parallel.fsdp > 1 or stepper.checks.kept_gradients.is_active:
+            cleanup.enter_context(backward_passes.observing(stepper.before_backward, stepper.checks.after_backward))
         if job.max_workers > 1:
             self._watch_gradients(prepared)
             cleanup.enter_context(clipping.watching(list(self._model.parameters()), stepper.clipper))
             if self._source is None or not self._source.spec.examples:
-                stepper.fingerprint = InputFingerprint(self._models, stepper.padding_check.on_batch, job.patch_torch)
-                cleanup.callback(stepper.fingerprint.close)
+                stepper.checks.fingerprint = InputFingerprint(
+                    self._models, stepper.checks.padding.on_batch, job.patch_torch
+                )
+                cleanup.callback(stepper.checks.fingerprint.close)
         if not job.patch_torch:
             UnpatchedChecks(self._context, stepper.clipper, prepared)
             for optimizer in self._optimizers:
@@ -312,7 +315,7 @@ class Preparation:
                     cleanup.enter_context(optimizer.register_step_pre_hook(guards.check_step))
 
     def _watch_gradients(self, prepared: Sequence[PreparedOptimizer]) -> None:
-        check = self._stepper.gradient_check
+        check = self._stepper.checks.local_gradients
         self._stepper.clipper.on_deferred = check.on_clip
         check.watch([window.parameters for window in self._stepper.windows])
         for index, optimizer in enumerate(prepared):

@@ -1,145 +1,259 @@
-"""One optimizer step: weigh its batches, accumulate or contribute its gradient, and record the result."""
+"""What `optimizer.step()` does in a distributed run.
+
+The optimizer that `prepare` returns does not update the model itself. It calls `Stepper.step`, which:
+
+1. asks the worker's `InFlightBatches` for the gradient's *weight*, the examples or tokens for which it counts;
+2. inside `worker.accumulate()`, only keeps the gradient until the step's last micro-batch;
+3. hands a `Contribution`, the gradient with its weight, to the *exchange*. That is the backend, such as parameter
+   servers or all-reduce, which combines the workers' gradients and updates the model;
+4. logs the step, and prepares for the next.
+
+The *coordinator* is the run's central process. It assigns the batches, each under an id called a *grant*. If this
+worker is unresponsive for too long, it *times out*, and its batches are reassigned. Its step is then discarded, and it
+rejoins the run. A model's *version* is the number of updates in its weights, whichever workers have made them.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-from paceline.config import unused_settings
-from paceline.errors import ModelError, ScriptError, Stopped
+from paceline.errors import ModelError, Stopped
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
-from paceline.log import notice
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
-from paceline.protocol.agreement.mismatch import Difference
-from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
-from paceline.train.checks.averaged_buffers import AveragedBufferCheck, BlendedMaskCheck
-from paceline.train.checks.data_usage import LoaderCheck, PaddingCheck
-from paceline.train.checks.duplicate_data import InputFingerprint
-from paceline.train.checks.fetch_order import FetchOrderCheck
-from paceline.train.checks.hyperparameters import SettingsRecorder
-from paceline.train.checks.local_gradients import KeptGradientCheck, LocalGradientCheck, watch_hooks
-from paceline.train.checks.loss_reduction import ReductionCheck, is_scale_invariant
-from paceline.train.checks.random_numbers import RandomNumberCheck
-from paceline.train.checks.schedule_length import ScheduleLengthCheck
-from paceline.train.checks.step_counters import StepCounterCheck
+from paceline.train.checks.script_checks import ScriptChecks
 from paceline.train.context import WorkerContext
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper
+from paceline.train.optim.joint_clipping import JointClip
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.running_stats_guard import RunningStatsGuard
 from paceline.train.scheduler_pace import pace
 from paceline.train.sync_batch_norm import SharedStatistics
 
-if TYPE_CHECKING:
-    from paceline.parallel.turns.black_box import LibraryPass
-    from paceline.parallel.turns.evaluation import EvaluationInTurns
 
-UNEVEN_WINDOW = (
-    "the script adds up the gradients of batches with {:g} and {:g} examples in one step, which may weigh them "
-    "differently from one process",
-    "use `with worker.accumulate():`, or drop_last=True",
-)
-UNSAVED_GRADIENTS = (
-    "optimizer {} of prepare(), counting from 0, keeps accumulating gradients after another one has stepped, so a "
-    "resumed run may lose them",
-    "step all optimizers together, or call its zero_grad()",
-)
+@dataclasses.dataclass(slots=True)
+class ExpectedLength:
+    """What the script has revealed about the length of its training. A value of 0 is unknown."""
+
+    steps_per_epoch: int = 0
+    epochs: int = 0
+    steps: int = 0
+
+    @property
+    def total_steps(self) -> int:
+        return self.steps or self.epochs * self.steps_per_epoch
 
 
 class Stepper:
-    """Makes the steps of a worker's optimizers. Each optimizer has one of the `windows`."""
+    """Makes the steps of a worker's optimizers, which it knows by their order in the call of `prepare`.
+
+    `Worker` creates it, and `prepare` fills in what depends on the model and the optimizers.
+
+    Attributes:
+        count: The steps of all optimizers so far, including discarded ones.
+        expected: The length of training, which each contribution carries.
+        windows: For each optimizer, its parameters, and the accumulated gradients and clip limits of its next step.
+        optimizers: The script's optimizers, or none if their learning rates must not be read.
+        is_accumulating: Whether the script is inside `with worker.accumulate():`.
+        is_due: False during a micro-batch that only accumulates.
+        clipper: Records the script's clipping calls in the windows, so that they apply to the averaged gradient.
+        scaler: Scales the loss if the job's precision is fp16.
+        stats_guard: Keeps non-finite batches out of running statistics, if the job skips such batches.
+        statistics: Exchanges the statistics of `SyncBatchNorm` layers with the other workers.
+        checks: Warn about mistakes in the script.
+        observers: Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
-        self._context, self._job, self._in_flight = context, context.job, context.in_flight
+        self._context = context
+        self._job = context.job
+        self._in_flight = context.in_flight
         self.count = 0
-        self.steps_per_epoch = self.expected_epochs = self.expected_steps = 0  # 0 means unknown
-        self.is_due = True
-        """False during a micro-batch that only accumulates."""
-        self.has_worker_backward = False
-        """Whether the script has called `worker.backward`."""
+        self.expected = ExpectedLength()
         self.windows: list[Window] = []
         self.optimizers: list[Optimizer] = []
-        """The optimizers whose learning rates are logged."""
-        self.clipper = Clipper(self.windows, self._job.accumulate > 1)
+        self.is_accumulating = False
+        self.is_due = True
+        self.clipper = Clipper(self.windows, accumulates=self._job.accumulate > 1)
         self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
         self.stats_guard: RunningStatsGuard | None = None
-        self.statistics = SharedStatistics(
-            context, lambda: self.shares_steps, lambda: 1.0 if self.scaler is None else self.scaler.scale
-        )
-        self.fingerprint: InputFingerprint | None = None
-        self.loader_check = LoaderCheck()
-        is_averaged = self._job.max_workers * self._job.accumulate * self._job.parallel.fsdp > 1
-        self.padding_check, self.reduction_check = PaddingCheck(is_averaged), ReductionCheck(is_averaged, self.report)
-        self.gradient_check = LocalGradientCheck(lambda: self.count, self.report)
-        self.fetch_check, self.kept_check = FetchOrderCheck(self.report), KeptGradientCheck(self.report)
-        self.buffer_check = AveragedBufferCheck(
-            self.report, lambda: context.exchange.wait(), self._job.parallel.ranks == 1
-        )
-        self.random_check = RandomNumberCheck()
-        self.counter_check = StepCounterCheck(context.rank, lambda: self.count, self.report)
-        self.mask_check: BlendedMaskCheck | None = None
-        self.schedule_checks: list[ScheduleLengthCheck] = []
-        self.recorders: list[SettingsRecorder] = []
+        self.statistics = SharedStatistics(context, lambda: context.shares_steps, self._loss_scale)
+        self.checks = ScriptChecks(context, count_steps=lambda: self.count)
         self.observers: list[Callable[[int, float, bool], None]] = []
-        """Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`."""
+        self._micro_batches = 0
+        """The micro-batches of the current step so far."""
         self._examples: dict[int, float] = {}
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
-        self._micro_batches = self._overflows = self._attempts = 0
-        self.is_accumulating = self._has_warned_of_sizes = False
         self._version: int | None = None
         """The run's version after this worker's last step."""
         self._final_steps: set[int] = set()
         """The optimizers that may step once more after training stopped at another optimizer's step."""
 
+    def _loss_scale(self) -> float:
+        return 1.0 if self.scaler is None else self.scaler.scale
+
+    # One step ---------------------------------------------------------------------------------------------------------
+
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         """Step an optimizer, or discard the step if this worker timed out during it.
 
         A step that a loss scaler has `skipped` contributes weight 0, so that the other workers can continue.
+
+        Raises:
+            Stopped: Training has ended before this step's batch.
         """
-        client, exchange = self._context.client, self._context.exchange
-        if not self._attempts:
-            for line in unused_settings.in_step(self._job, self.is_accumulating, self.has_worker_backward):
-                notice(line)
-        self._context.check_position_known()
-        self._context.state.check_pruning()
-        self._context.loops.on_step(is_complete=self.is_due)
+        context = self._context
+        self.checks.check_unused_settings(self.is_accumulating)
+        context.check_position_known()
+        context.state.check_pruning()
+        context.loops.on_step(is_complete=self.is_due)
         if self._version is None:
-            self._version = exchange.version
+            self._version = context.exchange.version
         if self.scaler is not None:
             skipped |= self.scaler.must_skip(self.windows[optimizer_index])
-        self._overflows, self._attempts = self._overflows + skipped, self._attempts + 1
-        exchange.wait()
+        self.checks.count_attempt(has_overflowed=skipped)
+        context.exchange.wait()  # The previous step's weights may still be arriving.
+
         contribute = functools.partial(self._contribute, optimizer_index, skipped)
-        if client.try_or_rejoin(contribute, is_stale=self._in_flight.grants.is_step_lost(optimizer_index)):
-            if self._context.loader is None:  # a loader raises it between batches instead
-                client.raise_if_interrupted()
+        is_lost = self._in_flight.grants.is_step_lost(optimizer_index)
+        has_completed = context.client.try_or_rejoin(contribute, is_stale=is_lost)
+        if not has_completed:
+            self._discard(optimizer_index)
+        elif context.loader is None:  # A prepared loader raises an interrupt between batches instead.
+            context.client.raise_if_interrupted()
+
+    def _contribute(self, optimizer_index: int, skipped: bool) -> None:
+        """Weigh the gradient. Accumulate it, or exchange it and finish the step."""
+        context = self._context
+        self._raise_if_stopped(optimizer_index)
+        context.meter.computed(slow=self._job.slow.get(context.rank, 1.0))
+        weight = self._weigh(optimizer_index, skipped)
+        for observe in self.observers:
+            observe(optimizer_index, weight, skipped)
+
+        contribution = self._build_contribution(optimizer_index, weight)
+        if contribution is None:
+            context.meter.ready()
             return
-        if grants := self._in_flight.grants.drop_step(optimizer_index):
-            client.send(m.ReturnBatches(grants))
+        window = self.windows[optimizer_index]
+        if contribution.weight > 0:
+            self.checks.record_settings(optimizer_index)
+        joint_clip = window.joint
+        if joint_clip is not None and contribution.weight > 0:
+            contribution = self._add_co_clipped(contribution, joint_clip, window, weight)
+
+        context.meter.set_activity("sending", self.count)
+        read_version = context.exchange.version
+        was_stopped = self._in_flight.stopped
+        result = self._exchange(contribution)
+        if joint_clip is not None:
+            joint_clip.finish(window, result.norm)
+            # That has scaled the other optimizers' gradients, which must not count as the script's edit.
+            self.checks.local_gradients.forget()
+        if self.stats_guard is not None:
+            self.stats_guard.snapshot()
+        if result.stop and not was_stopped:
+            self._final_steps = set(range(len(self.windows))) - {optimizer_index}
+        self._finish_step(optimizer_index, contribution.weight, read_version, result)
+
+    def _raise_if_stopped(self, optimizer_index: int) -> None:
+        """Raise Stopped if training has ended, unless this step completes work that the loop had begun."""
+        has_ended = self._in_flight.stopped and not self._in_flight.has_pending_work
+        if has_ended and optimizer_index not in self._final_steps:
+            raise Stopped
+        self._final_steps.discard(optimizer_index)
+
+    def _weigh(self, optimizer_index: int, skipped: bool) -> float:
+        """Return the weight of the gradients in `.grad`, and count their examples for the log."""
+        weight = self._in_flight.take_weight(optimizer_index)  # The batches of a skipped step are used up too.
+        self.checks.check_batches(optimizer_index)
+        if skipped:
+            weight = 0.0
+        self.statistics.on_weight(weight)
+
+        examples = self._in_flight.weigher.step_examples if weight else 0.0
+        has_earlier_micro_batches = self.is_accumulating and self.windows[optimizer_index].weight
+        if has_earlier_micro_batches:
+            examples += self._examples.get(optimizer_index, 0.0)
+        self._examples[optimizer_index] = examples
+        return weight
+
+    def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
+        """Return what the exchange gets, or None if the gradients only go into the accumulation window."""
+        context = self._context
+        window = self.windows[optimizer_index]
+        gradients = None  # The exchange then reads `.grad`.
+        if self.is_accumulating and not self.is_due:
+            window.accumulate(weight)
+            return None
+        if self.is_accumulating and window.weight:
+            window.accumulate(weight)
+            gradients, weight = window.close()
+
+        sparse_rows = window.tables.take() if weight > 0 else ()
+        fingerprint = self.checks.fingerprint
+        inputs_hash = "" if fingerprint is None else fingerprint.take()
+        # A worker that has joined late has made fewer steps than the run, whose progress the epoch shows.
+        steps_done = max(context.exchange.steps[optimizer_index], context.epoch * self.expected.steps_per_epoch)
+        return Contribution(
+            part=optimizer_index,
+            weight=weight,
+            grants=tuple(self._in_flight.grants.used),
+            gradients=gradients,
+            rows=sparse_rows,
+            max_norm=window.max_norm,
+            max_value=window.max_value,
+            given=inputs_hash,
+            at=steps_done,
+            of=self.expected.total_steps,
+            examples=self._examples[optimizer_index],
+        )
+
+    def _add_co_clipped(
+        self, contribution: Contribution, joint_clip: JointClip, window: Window, micro_batch_weight: float
+    ) -> Contribution:
+        """Attach the gradients that the script has clipped by one norm together with this optimizer's.
+
+        The exchange needs them to measure the norm of the whole average. If one is not finite, the step has weight 0.
+        """
+        on_non_finite = functools.partial(check_finite, self._job, self._context.rank, self.count)
+        others = joint_clip.gather(window, contribution.gradients, micro_batch_weight, on_non_finite)
+        if others is None:
+            return dataclasses.replace(contribution, weight=0.0, co_clipped={})
+        return dataclasses.replace(contribution, co_clipped=others)
+
+    def _exchange(self, contribution: Contribution) -> StepResult:
+        """Send the contribution, and block until this worker may go on. The model's buffers are combined too."""
+        self.statistics.before_step()
+        if self.stats_guard is not None:
+            self.stats_guard.restore_non_finite()
+        self.checks.check_masks()
+        averages_buffers = contribution.weight > 0 and self._context.shares_steps
+        with self.checks.buffers.averaging() if averages_buffers else contextlib.nullcontext():
+            return self._context.exchange.contribute(contribution)
+
+    def _discard(self, optimizer_index: int) -> None:
+        """Finish a step without an update, after this worker has timed out and rejoined."""
+        exchange = self._context.exchange
+        grants = self._in_flight.grants.drop_step(optimizer_index)
+        if grants:
+            self._context.client.send(m.ReturnBatches(grants))
         self.windows[optimizer_index].tables.clear()
         exchange.discard(optimizer_index)
-        if self._repeats_batches and exchange.version == self._version:  # Otherwise the run has made this step.
+        # If no other worker has made this step meanwhile, the loop repeats it. Its schedulers must not advance twice.
+        if self._repeats_batches and exchange.version == self._version:
             pace.retract()
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
-        self._record(optimizer_index, 0.0, exchange.version, result)
-
-    def finish_checks(self) -> None:
-        """At the end of a run, report what awaited a further step, and whether loss scaling left out most batches."""
-        self.gradient_check.on_finish()
-        self.buffer_check.on_finish()
-        if 2 * self._overflows > self._attempts:
-            notice(
-                f"{self._overflows} of {self._attempts} batches were left out, because their scaled gradients "
-                "overflowed. The loss scale halves at each overflow, so train for longer, reduce the loss, or use bf16"
-            )
+        self._finish_step(optimizer_index, weight=0.0, read_version=exchange.version, result=result)
 
     @property
     def _repeats_batches(self) -> bool:
@@ -148,95 +262,32 @@ class Stepper:
         is_dispatched = loader is not None and isinstance(loader.source, DispatchedSource)
         return is_dispatched and len(self.windows) == 1 and not self._context.exchange.steps_locally
 
-    def _contribute(self, optimizer_index: int, skipped: bool) -> None:
-        context, window = self._context, self.windows[optimizer_index]
-        if (
-            self._in_flight.stopped
-            and not self._in_flight.has_pending_work
-            and optimizer_index not in self._final_steps
-        ):
-            raise Stopped
-        self._final_steps.discard(optimizer_index)
-        context.meter.computed(self._job.slow.get(context.rank, 1.0))
-        weight = self._in_flight.take_weight(optimizer_index)
-        self._warn_if_window_is_uneven()
-        if self._in_flight.used_unsaved_gradients and context.state.saves:
-            self.report(UNSAVED_GRADIENTS[0].format(optimizer_index), UNSAVED_GRADIENTS[1])
-        weight = 0.0 if skipped else weight
-        self.statistics.on_weight(weight)
-        earlier = self._examples.get(optimizer_index, 0.0) if self.is_accumulating and window.weight else 0.0
-        self._examples[optimizer_index] = earlier + (self._in_flight.weigher.step_examples if weight else 0.0)
-        for observe in self.observers:
-            observe(optimizer_index, weight, skipped)
-        if (contribution := self._build_contribution(optimizer_index, weight)) is None:
-            context.meter.ready()
-            return
-        if self.recorders and contribution.weight > 0:
-            self.recorders[optimizer_index].on_step(self.shares_steps)
-        if (joint := window.joint) is not None and contribution.weight > 0:
-            on_bad = functools.partial(check_finite, self._job, context.rank, self.count)
-            others = joint.gather(window, contribution.gradients, weight, on_bad)
-            counted = 0.0 if others is None else contribution.weight
-            contribution = dataclasses.replace(contribution, weight=counted, co_clipped=others or {})
-        context.meter.set_activity("sending", self.count)
-        read_version, was_stopped = context.exchange.version, self._in_flight.stopped
-        self.statistics.before_step()
-        if self.stats_guard is not None:
-            self.stats_guard.restore_non_finite()
-        self._check_masks()
-        is_shared = contribution.weight > 0 and self.shares_steps
-        with self.buffer_check.averaging() if is_shared else contextlib.nullcontext():
-            result = context.exchange.contribute(contribution)
-        if joint is not None:
-            joint.finish(window, result.norm)
-            self.gradient_check.forget()
-        if self.stats_guard is not None:
-            self.stats_guard.snapshot()
-        if result.stop and not was_stopped:
-            self._final_steps = set(range(len(self.windows))) - {optimizer_index}
-        self._record(optimizer_index, contribution.weight, read_version, result)
-
-    def _check_masks(self) -> None:
-        if self.mask_check is not None and not self.shares_steps:
-            self.mask_check.check(self._context.exchange.version)
-
-    def _warn_if_window_is_uneven(self) -> None:
-        """A sum of means has one weight in the average, so all workers' batches must be in the same proportion."""
-        sizes, loader, workers = self._in_flight.weigher.step_sizes, self._context.loader, self._job.max_workers
-        if len(sizes) < 2 or loader is None or self._has_warned_of_sizes or not self.shares_steps:
-            return
-        spec = loader.source.spec
-        if sizes != {spec.batch, spec.examples % (spec.batch * workers) / workers}:  # an evenly divided remainder
-            self._has_warned_of_sizes = True
-            self.report(UNEVEN_WINDOW[0].format(max(sizes), min(sizes)), UNEVEN_WINDOW[1])
-
-    def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
-        """Return None if the gradients only go into the accumulation window."""
-        window, gradients = self.windows[optimizer_index], None
-        if self.is_accumulating and (not self.is_due or window.weight):
-            window.accumulate(weight)
-            if not self.is_due:
-                return None
-            gradients, weight = window.close()
-        rows = window.tables.take() if weight > 0 else ()
-        inputs = self.fingerprint.take() if self.fingerprint is not None else ""
-        grants, limits = tuple(self._in_flight.grants.used), (window.max_norm, window.max_value)
-        done = max(self._context.exchange.steps[optimizer_index], self._context.epoch * self.steps_per_epoch)
-        total = self.expected_steps or self.expected_epochs * self.steps_per_epoch
-        examples = self._examples[optimizer_index]
-        return Contribution(
-            optimizer_index, weight, grants, gradients, rows, *limits, inputs, done, total, examples=examples
-        )
-
-    def _record(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
-        context, steps = self._context, self._context.exchange.steps
-        ignores_scale = self.reduction_check.has_sums and self._ignores_scale(optimizer_index)
-        self.windows[optimizer_index].clear(result.norm)
+    def _finish_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
+        """Reset, log, check and count a step whose gradient was computed on the weights of `read_version`."""
+        exchange = self._context.exchange
+        window = self.windows[optimizer_index]
+        optimizer = self.optimizers[optimizer_index] if self.optimizers else None
+        # This depends on the step's clipping, which is reset next.
+        is_sum_harmless = self.checks.is_summed_loss_harmless(optimizer, window, self.clipper)
+        window.clear(result.norm)
         self.clipper.is_immediate = False
-        if self.schedule_checks:
-            self.schedule_checks[optimizer_index].on_step(max(self._job.accumulate, len(self._in_flight.grants.used)))
+        self.checks.check_schedule(optimizer_index)
         self._in_flight.grants.clear_used()
         self._in_flight.stopped |= result.stop
+
+        self._log_step(optimizer_index, weight, read_version, result)
+        self.checks.after_step(optimizer_index, window, weight, is_sum_harmless)
+
+        self.count += 1
+        self._version = exchange.version
+        pace.on_step()
+        exchange.steps[optimizer_index] += 1
+
+    def _log_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
+        context = self._context
+        steps = context.exchange.steps
+        # The display follows the optimizer with the most steps. The current step is not counted in `steps` yet.
+        most_steps = max(*steps, steps[optimizer_index] + 1)
         context.meter.stepped(
             context.log,
             step=self.count,
@@ -251,196 +302,132 @@ class Stepper:
             cpu_s=context.client.cpu_s(),
             optimizer_index=optimizer_index,
             rates=_learning_rates(self.optimizers[optimizer_index]) if self.optimizers else (),
-            position=context.progress.after_step(max(*steps, steps[optimizer_index] + 1)),
+            position=context.progress.after_step(most_steps),
         )
-        if weight and not self.count:
-            self._compare_rows()
-        self.padding_check.on_step()
-        self.fetch_check.on_step()
-        self.kept_check.on_step(optimizer_index, self.windows[optimizer_index].parameters)
-        if hashes := self.random_check.on_step(context.epoch):
-            self._compare_random_states(hashes)
-        examples = self._in_flight.weigher.step_examples / self._job.parallel.fsdp
-        self.reduction_check.on_step(examples, self.padding_check.is_active, ignores_scale)
-        if weight and context.loader is not None:
-            self.loader_check.on_step(context.loader.is_iterating, optimizer_index)
-        self.count += 1
-        self._version = context.exchange.version
-        pace.on_step()
-        context.exchange.steps[optimizer_index] += 1
 
-    def _ignores_scale(self, optimizer_index: int) -> bool:
-        """Return whether averaging summed losses only scales all gradients alike, which this optimizer undoes."""
-        job, window, loader = self._job, self.windows[optimizer_index], self._context.loader
-        is_clipped = window.max_norm or window.max_value or self.clipper.is_immediate or self.clipper.was_called
-        if is_clipped or job.accumulate > 1 or job.max_workers > job.workers or not self.optimizers:
-            return False
-        if loader is not None and (spec := loader.source.spec).examples:
-            full, rest = divmod(spec.examples, spec.batch * job.workers)
-            rest, readers = 0 if spec.drop_last else rest, job.workers * job.parallel.fsdp
-            if rest % readers or 0 < rest < MIN_SPLIT_BATCH * readers or len(loader.source) != full + bool(rest):
-                return False  # The workers' shares of a step differ.
-        elif not self.reduction_check.is_usual_size(self._in_flight.weigher.step_examples / job.parallel.fsdp):
-            return False
-        return is_scale_invariant(self.optimizers[optimizer_index])
-
-    def _compare_rows(self) -> None:
-        """A script that slices its own data may give the workers unequal batches, whose weights only it knows."""
-        rows = 0 if self.fingerprint is None else self.fingerprint.first_rows
-        is_unweighted = self._context.loader is None and not self._in_flight.weigher.is_weighted
-        is_compared = self._job.on_mismatch != "ignore" and self._job.parallel.ranks == 1 and self.shares_steps
-        if rows and is_unweighted and is_compared:
-            self._context.client.send(m.UnweightedRows(rows))
-
-    def _compare_random_states(self, hashes: dict[str, str]) -> None:
-        self._context.client.send(m.RandomStates(hashes))
+    # The script's calls between steps ---------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def micro_batch(self) -> Iterator[None]:
-        """See `Worker.accumulate`."""
+        """Surround one micro-batch, for `with worker.accumulate():`.
+
+        The script calls `optimizer.step()` in every such block. That updates the model only in each `job.accumulate`-th
+        block, and at the loader's last batch.
+        """
         self._micro_batches += 1
         self.is_due = self._micro_batches >= self._job.accumulate or self._in_flight.is_last
         self.is_accumulating = True
         try:
             yield
             if self.is_due:
-                self._close_windows()  # in case the script skipped the last micro-batch
+                self._close_windows()  # The script may have skipped the last micro-batch, and with it the step.
         finally:
             if self.is_due:
                 self._micro_batches = 0
             self._in_flight.is_in_window = not self.is_due
-            self.is_accumulating, self.is_due = False, True
+            self.is_accumulating = False
+            self.is_due = True
 
     def _close_windows(self) -> None:
-        self.is_accumulating = self.is_due = True
+        """Step each optimizer that still has accumulated gradients, as if this were the last micro-batch."""
+        self.is_accumulating = True
+        self.is_due = True
         for optimizer_index, window in enumerate(self.windows):
             if window.weight:
                 self.step(optimizer_index)
-        self.is_accumulating, self._micro_batches, self._in_flight.is_in_window = False, 0, False
-
-    @property
-    def shares_steps(self) -> bool:
-        """Whether each update is currently the average of all workers' gradients."""
-        exchange = self._context.exchange
-        is_shared = self._job.max_workers > 1 and self._job.when.in_step
-        return is_shared and exchange.optimizer_home != "independent" and not exchange.steps_locally
-
-    def report(self, what: str, fix: str) -> None:
-        """Warn of something that may change one process's result, or raise if the job's `on_mismatch` says so."""
-        if (mode := self._job.on_mismatch) != "ignore":
-            notice(Difference(ScriptError(what, fix), (self._context.rank,) * 2).warning(mode))
-
-    def watch_hooks(self, model: nn.Module) -> None:
-        """Warn if a hook of the script changes a gradient that is averaged afterwards."""
-        job = self._job
-        if job.parallel.fsdp > 1 or (job.max_workers > 1 and job.when.in_step and not job.uses_local_steps):
-            watch_hooks(model, self.report)
+        self.is_accumulating = False
+        self._micro_batches = 0
+        self._in_flight.is_in_window = False
 
     def before_backward(self, loss: Any) -> None:
-        if not self.count and self._job.parallel.ranks == 1:  # The script may have added hooks since `prepare`.
-            self.watch_hooks(self._context.prepared_model("backward"))
-        self.reduction_check.before_backward(loss)
-        self.fetch_check.before_backward(loss)
-        self.kept_check.before_backward()
+        """Note the start of one of the script's backward passes."""
+        self.checks.before_backward(loss)
+        # After `worker.average_gradients()`, clipping acts at once. This pass makes `.grad` a local gradient again.
         self.clipper.is_immediate = False
 
-    def after_backward(self) -> None:
-        self.kept_check.after_backward()
-        if self.gradient_check.is_active and self.shares_steps:
-            self.gradient_check.after_backward()
-
-    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
-        """See `LibraryLoop.expect_passes`."""
-
-    def take_pass(self, batch: Any) -> LibraryPass | None:
-        """See `LibraryLoop.take_pass`."""
-        return None
-
-    def share_evaluation(self) -> EvaluationInTurns | None:
-        """See `LibraryLoop.share_evaluation`."""
-        return None
-
-    def library_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
-        """See `LibraryLoop.compute_loss`."""
-        return function(batch)
-
-    @property
-    def has_deferred_gradients(self) -> bool:
-        """Whether machines have backward passes whose gradients they would have to sum if `.grad` were read."""
-        return False
-
     def on_zero_grad(self, optimizer_index: int) -> None:
+        """Note `optimizer.zero_grad()`, after which the batches so far do not count in that optimizer's step."""
         self._in_flight.history.forget_gradients(optimizer_index)
-        self.kept_check.on_reset(optimizer_index)
+        self.checks.kept_gradients.on_reset(optimizer_index)
 
     def add_weight(self, amount: float) -> None:
-        self.padding_check.is_active = False
+        """Add to the current batch's weight, for `worker.weight`. The script thereby accounts for padding itself."""
+        self.checks.padding.is_active = False
         self._in_flight.weigher.add_weight(amount)
 
     def prefetch(self, embedding: Embedding, ids: Callable[[Any], Any]) -> None:
-        """See `Worker.prefetch`."""
+        """Have the loader request the rows `ids(batch)` of a sparse table one batch ahead, for `worker.prefetch`."""
         if self._context.loader is None:
             raise ModelError("prefetch() before prepare(), or without a loader", "prepare model and loader first")
         tables = next((window.tables for window in self.windows if embedding in window.tables), None)
         if tables is None:
             raise ModelError("prefetch of an embedding that is not in the prepared model", "pass one of its modules")
-        self._context.loader.prefetchers.append(
-            lambda batch: tables.prefetch(embedding, ids(batch), int(self._micro_batches + 1 >= self._job.accumulate))
-        )
+
+        def request_rows(next_batch: Any) -> None:
+            # If the batch before it completes a step, the next batch needs the rows of the version after that step.
+            follows_step = self._micro_batches + 1 >= self._job.accumulate
+            tables.prefetch(embedding, ids(next_batch), steps=1 if follows_step else 0)
+
+        self._context.loader.prefetchers.append(request_rows)
+
+    # Epochs, timeouts, training phases and checkpoints ----------------------------------------------------------------
 
     def end_epoch(self) -> None:
         """Send everything that the other workers would wait for."""
         self._close_windows()
         self.flush()
 
-    def check_missed_steps(self) -> None:
-        """Call this at the end of an epoch, when the model has all the updates of the other workers."""
-        if self.shares_steps and self._version is not None and self._context.exchange.version > self._version:
-            self.gradient_check.forget_weights()
-            if self._job.on_mismatch != "ignore":
-                self.counter_check.on_missed_step(self._context.prepared_model("step"))
-
     def flush(self) -> None:
-        """Send pending local updates."""
-        client = self._context.client
+        """Send the updates that this worker has made alone since its last exchange, if the job uses local SGD."""
 
         def send() -> None:
-            self._in_flight.stopped = self._context.exchange.flush() or self._in_flight.stopped
+            if self._context.exchange.flush():
+                self._in_flight.stopped = True
 
-        client.try_or_rejoin(send)
-        self._check_masks()
+        self._context.client.try_or_rejoin(send)
+        self.checks.check_masks()
+
+    def check_missed_steps(self) -> None:
+        """Tell the checks if the others have stepped without this worker.
+
+        The loader calls this at the end of an epoch, when the model has all the updates of the other workers.
+        """
+        if not self._context.shares_steps or self._version is None:
+            return
+        if self._context.exchange.version > self._version:
+            self.checks.on_missed_step()
+
+    def rejoin(self) -> None:
+        """Register again after a timeout, and load the run's latest weights."""
+        self.drop_reassigned()
+        result = self._context.exchange.rejoin()
+        if result is not None:
+            self._in_flight.stopped = result.stop
 
     def drop_reassigned(self) -> None:
         """Drop the work on batches that were reassigned while this worker was timed out."""
-        if self._context.model is not None:
-            for window in self.windows:
-                window.clear()
-            self._micro_batches, self._in_flight.is_in_window = 0, False
-            self._in_flight.grants.mark_lost()
-
-    def rejoin(self) -> None:
-        """Rejoin after a timeout."""
-        self.drop_reassigned()
-        if (result := self._context.exchange.rejoin()) is not None:
-            self._in_flight.stopped = result.stop
-
-    def finish_recording(self) -> None:
-        """Let the message that ends this training phase carry the settings of its last steps."""
-        while self.recorders:
-            self.recorders.pop().finish()
+        if self._context.model is None:
+            return
+        for window in self.windows:
+            window.clear()
+        self._micro_batches = 0
+        self._in_flight.is_in_window = False
+        self._in_flight.grants.mark_lost()
 
     def begin_phase(self) -> None:
-        """Forget the optimizers and the loader of the training phase that has ended."""
-        self.windows.clear()
+        """Forget the optimizers and the loader, because the script calls `prepare` again."""
+        self.windows.clear()  # The clipper and the scaler hold this same list.
         self._context.progress.begin_phase()
-        self.steps_per_epoch, self.schedule_checks, self.fingerprint, self.stats_guard = 0, [], None, None
-        self.loader_check, self.fetch_check = LoaderCheck(), FetchOrderCheck(self.report)
-        self.kept_check, self.random_check = KeptGradientCheck(self.report), RandomNumberCheck()
-        self.counter_check = StepCounterCheck(self._context.rank, lambda: self.count, self.report)
+        self.expected.steps_per_epoch = 0
+        self.stats_guard = None
+        self.checks.begin_phase()
 
     def state_dict(self) -> dict[str, Any]:
-        scale = {} if self.scaler is None else {"loss_scale": self.scaler.state_dict()}
-        return {"steps": self.count, "by_part": list(self._context.exchange.steps), **scale}
+        """Return the state for a checkpoint. `by_part` has the steps of each optimizer."""
+        state: dict[str, Any] = {"steps": self.count, "by_part": list(self._context.exchange.steps)}
+        if self.scaler is not None:
+            state["loss_scale"] = self.scaler.state_dict()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.count = state["steps"]

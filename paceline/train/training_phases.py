@@ -29,7 +29,7 @@ def end_phase(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
     context.state.check_resumed()
     exchange, client = context.exchange, context.client
     stepper.end_epoch()
-    stepper.finish_recording()
+    stepper.checks.finish_recording()
     exchange.wait()
     updates = _barrier(context, has_loaded=False)
     if exchange.version != updates or exchange.steps_locally:

@@ -187,7 +187,7 @@ class Worker(BaseWorker):
         return apply_batch_size(self._context, loader)
 
     def epochs(self, *bounds: int) -> Iterator[int]:
-        self._stepper.expected_epochs = len(range(*bounds))
+        self._stepper.expected.epochs = len(range(*bounds))
         context, loops = self._context, self._context.loops
         for epoch in context.progress.epochs(range(*bounds)):
             loops.on_epoch()
@@ -205,14 +205,14 @@ class Worker(BaseWorker):
         steps, stepper = range(*bounds), self._stepper
         if self._context.loader is not None:
             self._context.loader.paces_schedulers = False  # every worker makes the same number of steps
-        if not stepper.expected_steps:
-            stepper.expected_steps = -(-len(steps) // self.job.accumulate) * (stepper.expected_epochs or 1)
+        if not stepper.expected.steps:
+            stepper.expected.steps = -(-len(steps) // self.job.accumulate) * (stepper.expected.epochs or 1)
         return self._context.progress.steps(steps, self._context.loops.run(steps, lambda: self.stopped))
 
     def expect_steps(self, steps: int) -> None:
         if not steps >= 1:
             raise JobError(f"expect_steps({steps})", "give each worker's number of optimizer steps, 1 or more")
-        self._stepper.expected_steps = int(steps)
+        self._stepper.expected.steps = int(steps)
         self._context.progress.expect(int(steps))
 
     def keep(self, name: str, thing: Kept) -> Kept:
@@ -223,7 +223,7 @@ class Worker(BaseWorker):
         return self._stepper.micro_batch()
 
     def _weighted_backward(self, loss: BatchLoss) -> torch.Tensor:
-        self._stepper.has_worker_backward = True
+        self._stepper.checks.has_worker_backward = True
         if (self.job.parallel.micro_batches or self.job.parallel.pipeline) > 1:
             loss.check_divisible(self._context.in_flight.weigher.has_stated_weight)
         with contextlib.ExitStack() as stack:
@@ -242,8 +242,9 @@ class Worker(BaseWorker):
         if stepper.is_accumulating or any(window.tables for window in stepper.windows):
             what = "average_gradients() cannot reach the gradients of worker.accumulate() or of sparse tables"
             raise ModelError(what, "accumulate in .grad, and call it before the step; use nn.Embedding")
-        stepper.gradient_check.is_active, stepper.clipper.is_immediate = False, True
-        if not stepper.shares_steps:
+        stepper.checks.local_gradients.is_active = False
+        stepper.clipper.is_immediate = True
+        if not self._context.shares_steps:
             return
         self._context.in_flight.pool("worker.average_gradients()")
         weight = self._context.in_flight.weigher.pending_weight()
@@ -338,14 +339,14 @@ class Worker(BaseWorker):
         context = self._context
         if failed is None and not early:
             context.check_position_known()
-            self._stepper.finish_checks()
+            self._stepper.checks.on_finish()
             if not context.in_flight.stopped:
                 context.state.check_resumed()
-                self._stepper.loader_check.on_finish()
+                self._stepper.checks.loader.on_finish()
         if failed is None and context.model is not None:
             if not context.client.must_rejoin:  # Rejoining after Ctrl-C would wait for workers that may hang.
                 self._stepper.flush()
-            self._stepper.finish_recording()
+            self._stepper.checks.finish_recording()
         context.meter.set_activity("finished", self._stepper.count)
         context.state.wait_for_write()
         message = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)

@@ -9,7 +9,7 @@ from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.report.plots import SHADES
 from paceline.artifacts.report.summary import load_summary, write_metrics
 from paceline.parallel.pipeline import Span
-from paceline.split_worker.loop.step import RankSpans, align
+from paceline.split_worker.loop.timeline import RankSpans, align
 
 
 def test_show_draws_the_bubble_of_an_ideal_gpipe_step(tmp_path, capsys):

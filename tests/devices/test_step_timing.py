@@ -60,4 +60,5 @@ def test_monitoring_shows_the_device_and_never_waits_for_it(tmp_path: Path, monk
     assert [(each.used_bytes, each.total_bytes) for each in run.memory[0].devices] == [(3 * 10**9, 80 * 10**9)]
     assert run.figures["learning_rate"] == 0.1
     assert waits
-    assert not [line for line in waits if "train/step.py" in line or "memory_use" in line]
+    files = "train/step.py", "script_checks.py", "memory_use"
+    assert not [line for line in waits if any(file in line for file in files)]

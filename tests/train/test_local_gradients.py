@@ -80,7 +80,7 @@ def accumulate_by_hand(worker, examples, window):
 @pytest.mark.parametrize(("examples", "window"), [(12, 2), (13, 2), (14, 2), (15, 2), (21, 2), (43, 4)])
 def test_manual_accumulation_equals_one_process_or_warns(examples, window, tmp_path, monkeypatch):
     said = []
-    monkeypatch.setattr("paceline.train.step.notice", said.append)
+    monkeypatch.setattr("paceline.train.checks.script_checks.notice", said.append)
     script = functools.partial(accumulate_by_hand, examples=examples, window=window)
     weights = launch_threads(script, workers=2, runs=str(tmp_path)).weights()
     assert bool(said) == (difference(weights, script(None)) > 1e-6) == (examples in (13, 15, 43))

@@ -146,7 +146,7 @@ def test_a_run_says_that_most_of_its_batches_overflowed(tmp_path: Path, monkeypa
             optimizer.zero_grad()
 
     notices: list[str] = []
-    monkeypatch.setattr("paceline.train.step.notice", notices.append)
+    monkeypatch.setattr("paceline.train.checks.script_checks.notice", notices.append)
     for factors in ([1e6, 0.25, 0.25], [1e6, 1e6, 1e6]):
         launch_threads(functools.partial(script, factors=factors), precision="fp16", runs=tmp_path, workers=1)
     assert [each.partition(",")[0] for each in notices] == ["3 of 3 batches were left out"]

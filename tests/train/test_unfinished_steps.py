@@ -17,7 +17,7 @@ from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.checks.fetch_order import LATE_FETCH
 from paceline.train.checks.local_gradients import KEPT
-from paceline.train.step import UNSAVED_GRADIENTS
+from paceline.train.checks.script_checks import UNSAVED_GRADIENTS
 from tests.support.models import wait_for
 from tests.train.test_entering import die_once
 

@@ -1,15 +1,22 @@
-"""A library's loop on `machines`, where the program may guard code for its main process, and outlive the others."""
+"""What a split worker does for the loop of a library, such as Hugging Face's Trainer."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from torch import Tensor
+
+from paceline.model import trees
+from paceline.parallel.automatic.adaptive_model import AdaptiveModel
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.meetings import Phase
+from paceline.parallel.turns.black_box import LibraryPass
 from paceline.parallel.turns.evaluation import EvaluationInTurns
+from paceline.parallel.turns.rotation import size_of
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
+from paceline.split_worker.loop.same_inputs import OFFER_BYTES
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.train.context import WorkerContext
 from paceline.train.library_loop import RunLoop
@@ -17,11 +24,62 @@ from paceline.train.library_loop import RunLoop
 Result = TypeVar("Result")
 
 
-class MachinesLoop(RunLoop):
-    """Adds the solo calls of `parallel/solo/`. Inside one, this machine acts as the only process."""
+class SplitLoop(RunLoop):
+    """Offers the library's passes to the split model, so that machines can take turns. See `LibraryLoop`."""
 
     _stepper: SplitStepper
     _in_flight: SplitInFlightBatches
+
+    @property
+    def _adaptive(self) -> AdaptiveModel | None:
+        """What shares the work among machines. It is None before `prepare`, and if the job fixes the split."""
+        return None if self._context.model is None else self._stepper.split.adaptive
+
+    def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
+        if self._context.model is None:
+            return
+        split = self._stepper.split
+        if split.shared is not None:
+            split.shared.gradients.expected_passes = count
+            if split.adaptive is not None:
+                split.adaptive.expect_passes(count, [size_of(batch) for batch in batches])
+
+    def take_pass(self, batch: Any) -> LibraryPass | None:
+        adaptive = self._adaptive
+        if adaptive is None:
+            return None
+        # Machines meet to compare a large batch. Unless the library has read the step's batches ahead, only the
+        # careful path overlaps those waits, with its queued backward passes.
+        is_large = sum(each.nbytes for each in trees.dense_tensors(batch)) > OFFER_BYTES
+        if is_large and not adaptive.arrangement.pass_sizes:
+            return None
+        taken = adaptive.take_pass(batch)
+        if taken is not None:
+            # Only the owner's hooks will see the model's call, and all machines must count it alike.
+            taken.scope.enter_context(self._in_flight.model_calls.as_one_pass(batch))
+        return taken
+
+    def share_evaluation(self) -> EvaluationInTurns | None:
+        adaptive = self._adaptive
+        return None if adaptive is None else adaptive.share_evaluation()
+
+    def compute_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
+        adaptive = self._adaptive
+        if adaptive is None:
+            return function(batch)
+        with self._in_flight.model_calls.as_one_pass(batch):
+            return adaptive.library_loss(function, batch)
+
+    @property
+    def has_deferred_gradients(self) -> bool:
+        return self._context.model is not None and self._stepper.split.mesh.backlog.is_accumulating
+
+
+class MachinesLoop(SplitLoop):
+    """The loop on `machines`, where the program may guard code for its main process, and outlive the others.
+
+    It adds the solo calls of `parallel/solo/`. Inside one, this machine acts as the only process.
+    """
 
     def __init__(self, context: WorkerContext, stepper: SplitStepper, mesh: LinkMesh) -> None:
         super().__init__(context, stepper, rank=0, world=1)

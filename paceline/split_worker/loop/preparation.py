@@ -111,7 +111,7 @@ class SplitPreparation(Preparation):
         stepper.statistics.watch(self._model)
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
-        split.averaging_buffers = stepper.buffer_check.averaging
+        split.averaging_buffers = stepper.checks.buffers.averaging
         exchange.attach(split)
         if split.memory is not None and self._mesh.device.type != "cpu":
             warn_of_shared_device(split.memory.places, self._mesh.rank)

@@ -27,7 +27,7 @@ from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.client import SplitClient
 from paceline.split_worker.loop.divergence import DivergenceWatchdog
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
-from paceline.split_worker.loop.library_loop import MachinesLoop
+from paceline.split_worker.loop.library_loop import MachinesLoop, SplitLoop
 from paceline.split_worker.loop.metrics import LogCall, number_or_later
 from paceline.split_worker.loop.preparation import SplitPreparation
 from paceline.split_worker.loop.same_inputs import first_readers
@@ -79,7 +79,7 @@ class SplitWorker(Worker):
     def library_loop(self) -> LibraryLoop:
         if isinstance(self._mesh, LinkMesh) and self.job.backend.acts_as_one_process:
             return MachinesLoop(self._context, self._stepper, self._mesh)
-        return super().library_loop()
+        return SplitLoop(self._context, self._stepper, self.data_rank, self.data_world)
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
         self._building.close()
@@ -132,7 +132,7 @@ class SplitWorker(Worker):
         of_ranks, fillers = zip(*found, strict=True)
         if any(fillers):
             what = f"{place} includes an fsdp rank whose batch is a copy of another's, because the last one is short"
-            self._stepper.report(what, "pass None if worker.is_filler, and leave that value out")
+            self._stepper.checks.report(what, "pass None if worker.is_filler, and leave that value out")
         values = [of_ranks[rank] for rank in first_readers(self._mesh)]
         if not per_rank and any(each != values[0] and repr(each) != repr(values[0]) for each in values):  # NaN != NaN
             what = f"the fsdp ranks of worker {self.rank} gave different values to {place}"
