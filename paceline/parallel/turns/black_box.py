@@ -1,7 +1,15 @@
 """Let one machine run a library's own forward and backward pass, while the other machines skip that batch.
 
-This is the usual step under Trainer and Lightning. It relies on an earlier step in which `passes.py` has seen that
-such a pass leaves nothing behind but its gradients. Both give the same bits, so any step may take either path.
+This is the usual step under Trainer and Lightning when machines take turns. Every machine holds the whole model, and
+reads every batch. The library's integration offers each batch to `BlackBox.take`, which picks one of two paths:
+
+- On the *careful path*, every machine runs the library's code. `passes.py` computes the model's call on one machine,
+  gives the others its output and its *effects*, such as changed buffers, and records what it sees in a `CarefulBatch`.
+- On the *black-box path*, only one machine, the *owner*, runs the library's code, inside a `LibraryPass`. That is
+  faster, but it is right only for a pass that leaves nothing behind but its gradients.
+
+A batch takes the black-box path once an earlier step's careful path has seen that for batches of the same *signature*,
+which is their keys, flags and types. Both paths give the same bits, so any step may take either one.
 """
 
 from __future__ import annotations
@@ -32,56 +40,79 @@ LATE_EFFECTS = (
 class CarefulBatch:
     """What the careful path has seen of one batch of a library's loop.
 
+    It is created before the library's code runs. `passes.py` then calls its methods as the pass goes on.
+
     Attributes:
-        has_drawn: Whether its pass has drawn from PyTorch's generators.
+        has_drawn: Whether its pass has drawn from PyTorch's random generators, as dropout does.
         has_obstacle: Whether skipping such a batch might change the result, if only in its last bits.
     """
 
     def __init__(self, modules: list[nn.Module], size: int, device: torch.device) -> None:
-        self.has_drawn = self.has_obstacle = False
+        self.has_drawn = False
+        self.has_obstacle = False
         self._size = size
         self._device = device
         self._modules = modules
-        self._modes = self._read_modes()
-        self._passes = self._backward_passes = 0
+        self._training_modes = self._read_training_modes()
+        self._forward_passes = 0
+        self._backward_passes = 0
         self.remember_generators()
 
     @property
     def is_plain(self) -> bool:
         """Whether the batch was one forward and one backward pass, and nothing else."""
-        return self._passes == 1 and self._backward_passes == 1 and not self.has_obstacle
+        return self._forward_passes == 1 and self._backward_passes == 1 and not self.has_obstacle
 
     def remember_generators(self) -> None:
+        """Note the random states, before and after the forward pass. A later change is a draw outside the model."""
         self._generators = self._read_generators()
 
     def on_forward(self, size: int) -> None:
-        """Noise from outside the model must stay that of one process, and the rotation must see the same size."""
-        self.has_obstacle |= size != self._size or self._read_generators() != self._generators
+        """Check what the library's code has done before a forward pass over inputs of this `size`."""
+        # The owner of a pass depends on its size. The careful path measures the model's inputs and the black-box path
+        # the batch, and both must name the same owner.
+        if size != self._size:
+            self.has_obstacle = True
+        # Noise from outside the model must stay that of one process, so every machine must draw it.
+        if self._have_generators_changed():
+            self.has_obstacle = True
         # The library may undo a callback's eval() in every step, which two snapshots between steps would not show.
-        self.has_obstacle |= self._read_modes() != self._modes
+        if self._read_training_modes() != self._training_modes:
+            self.has_obstacle = True
 
     def on_report(self, has_effects: bool, has_drawn: bool) -> None:
-        self._passes += 1
+        """Record the report of the machine that has computed a forward pass."""
+        self._forward_passes += 1
         self.has_obstacle |= has_effects
         self.has_drawn = has_drawn
 
     def on_backward(self, has_common_gradients: bool) -> None:
-        """Gradients from outside the pass would be added in another order."""
-        self._backward_passes += 1
-        self.has_obstacle |= has_common_gradients or self._read_generators() != self._generators
+        """Record a backward pass.
 
-    def _read_modes(self) -> list[bool]:
+        Args:
+            has_common_gradients: Whether every machine has computed gradients outside the pass, as for a penalty on
+                the weights. The black-box path would add those in another order.
+        """
+        self._backward_passes += 1
+        if has_common_gradients or self._have_generators_changed():
+            self.has_obstacle = True
+
+    def _read_training_modes(self) -> list[bool]:
         return [each.training for each in self._modules]
 
     def _read_generators(self) -> object:
         return randomness.fingerprint(self._device), python_random_states()
 
+    def _have_generators_changed(self) -> bool:
+        return self._read_generators() != self._generators
+
 
 class BlackBox:
-    """Decides for each step whether machines may skip each other's batches. Its methods are collective.
+    """Decides which batches the machines may skip. Every machine must call `take` for every batch.
 
-    They may if the model is as it was before the previous step. The script's callbacks may change it at any step, so
-    each machine compares it with a snapshot before the step, and again after its own last pass.
+    What the careful path has seen holds only while the model stays as it is, apart from the optimizer's updates. The
+    script's callbacks may change it at any step, so each machine compares it with a snapshot before the step, and again
+    after its own last pass.
 
     Attributes:
         watched: By signature, this step's batches that have taken the careful path.
@@ -93,43 +124,63 @@ class BlackBox:
         self.rotation = rotation
         self.watched: dict[Hashable, list[CarefulBatch]] = {}
         self.careful: CarefulBatch | None = None
-        self._draws: dict[Hashable, bool] = {}
-        """The signatures whose batches this step may skip, and whether their passes draw random numbers."""
+        self._skippable: dict[Hashable, bool] = {}
+        """Maps each signature whose batches this step may skip to whether their passes draw random numbers."""
         self._modules = list(shared.interceptor.modules)
         self._snapshot: Snapshot | None = None
+        """The model's attributes and buffers at the start of the step."""
         self._weight_stamps: list[Any] = []
+        """A value from the start of the step that changes with every write to a weight."""
         self._has_late_effects = False
 
     def take(self, batch: Any) -> LibraryPass | None:
         """Assign the pass over a batch to one machine. Return None if every machine must run the library's code."""
-        if not self.rotation.taken:
+        is_first_of_step = self.rotation.taken == 0
+        if is_first_of_step:
             with self.shared.gradients.overhead(), using_shards():
                 self._begin_step()
         signature = micro_batches.signature(batch)
-        if signature not in self._draws:
-            self.careful = CarefulBatch(self._modules, size_of(batch), self.shared.mesh.device)
-            self.watched.setdefault(signature, []).append(self.careful)
-            return None
-        self.careful = None
-        return LibraryPass(self, size_of(batch), self._draws[signature])
+        if signature in self._skippable:
+            self.careful = None
+            return LibraryPass(self, size_of(batch), draws=self._skippable[signature])
+        self.careful = CarefulBatch(self._modules, size_of(batch), self.shared.mesh.device)
+        self.watched.setdefault(signature, []).append(self.careful)
+        return None
 
     def _begin_step(self) -> None:
+        """Decide which signatures this step may skip."""
         shared = self.shared
         shared.gradients.before_forward()
-        if self._snapshot is None or self._snapshot.effects()[0] != Effects.NONE:
+        is_unchanged = self._is_as_in_snapshot()
+        if not is_unchanged:
             self._snapshot = shared.snapshots.current(shared.model)
-            is_unchanged = False
-        else:
-            is_unchanged = True
-        for signature, batches in self.watched.items():
-            if all(each.is_plain and each.has_drawn == batches[0].has_drawn for each in batches):
-                self._draws[signature] = batches[0].has_drawn
-        self.watched.clear()
-        # The leader decides, so that no machine waits for an answer.
+        self._learn_from_watched_batches()
+        # The leader, which is rank 0, decides for all, so that no machine waits for an answer.
         is_unchanged = shared.mesh.broadcast(is_unchanged, name="the start of a step")
-        if not is_unchanged or self._has_late_effects or not shared.gradients.can_wait:
-            self._draws.clear()
-        self._weight_stamps = self._snapshot.weight_stamps() if self._draws else []
+        # A black-box step sums the machines' gradients only at its end. They cannot wait for that if, for example, the
+        # script has gradient hooks, which must see each pass's gradient on every machine.
+        may_skip = is_unchanged and not self._has_late_effects and shared.gradients.can_wait
+        if not may_skip:
+            self._skippable.clear()
+        # The optimizer has written the weights since the snapshot, so their stamps are read anew in each step.
+        assert self._snapshot is not None
+        self._weight_stamps = self._snapshot.weight_stamps() if self._skippable else []
+
+    def _is_as_in_snapshot(self) -> bool:
+        """Return whether the model is as it was before the previous step, and has no hook that could hide a change."""
+        if self._snapshot is None:
+            return False
+        effects, _ = self._snapshot.effects()
+        return effects == Effects.NONE
+
+    def _learn_from_watched_batches(self) -> None:
+        """Make a signature skippable if all of its batches in the previous step were plain."""
+        for signature, batches in self.watched.items():
+            # A machine that skips a pass must know in advance whether to move its random state on.
+            has_drawn = batches[0].has_drawn
+            if all(each.is_plain and each.has_drawn == has_drawn for each in batches):
+                self._skippable[signature] = has_drawn
+        self.watched.clear()
 
     def has_changed(self) -> bool:
         """Return whether this machine's passes have changed the model since the step began."""
@@ -138,17 +189,22 @@ class BlackBox:
             return not self._snapshot.is_current or self._snapshot.weight_stamps() != self._weight_stamps
 
     def on_late_effects(self) -> None:
-        """Warn, and let all later steps take the careful path."""
+        """Warn that a pass had effects after other machines had skipped it. All later steps take the careful path."""
         notice(LATE_EFFECTS.format("training"))
         self._has_late_effects = True
 
 
 class LibraryPass:
-    """One batch of a library's loop. Its owner computes it inside `computing`, and then all machines call `finish`.
+    """One batch on the black-box path. Its owner computes it inside `computing`, and then all machines call `finish`.
+
+    Args:
+        box: The `BlackBox` that has accepted the batch.
+        size: The batch's `size_of`.
+        draws: Whether such a pass is known to draw from PyTorch's random generators.
 
     Attributes:
         is_mine: Whether this machine is the owner.
-        scope: Is closed when the pass ends.
+        scope: Holds the caller's context managers that must last as long as the pass. `finish` closes it.
     """
 
     def __init__(self, box: BlackBox, size: int, draws: bool) -> None:
@@ -161,32 +217,43 @@ class LibraryPass:
         self._has_effects = False
         self.is_mine = self._owner == box.shared.mesh.rank
         self._passes_left = box.shared.gradients.passes_left - 1
+        """The passes that the step should have after this one. It is negative if the step is longer than expected."""
         self._is_owners_last = not box.rotation.has_more(self._owner, self._passes_left)
 
     @contextlib.contextmanager
     def computing(self, has_backward: bool = True, spared_s: float = 0.0) -> Iterator[None]:
-        """Surround the library's code. The model shows its real parameters, and its calls are not intercepted.
+        """Surround the library's code on the owner, so that the model runs as it does in one process.
 
         Args:
-            has_backward: False if the backward pass follows in a block of its own.
-            spared_s: Work that one process would do in this block. It counts in the estimate of that one's speed.
+            has_backward: False if the backward pass follows in a second block, as under Lightning.
+            spared_s: The time of work that the caller leaves out, and that one process would do in this block. It
+                counts in the estimate of that one's speed.
         """
         shared = self._shared
         gradients = shared.gradients
-        gradients.drain()
+        gradients.drain()  # The careful path may have queued earlier backward passes, whose gradients come first.
+        # The owner's last backward pass sends each gradient as it arises, which hides the transfer behind the pass.
         sends_early = self._is_owners_last and self._passes_left >= 0
-        before = python_random_states()
+        python_states = python_random_states()
         with (
+            # The other machines are not in this block, so they must be told of an exception.
             shared.mesh.sharing_exceptions("a training pass", is_own_work=True),
+            # This machine's gradients are collected apart from `.grad`, for the sum over the machines.
             gradients.computing(sends_early) if has_backward else gradients.timed(),
+            # The modules show their real parameters instead of the stand-ins that the script sees.
             using_shards(),
+            # The model's calls are not intercepted and shared a second time.
             shared.interceptor.computing(),
+            # PyTorch's random state is rewound afterwards, so that it stays equal on all machines.
             randomness.undone_draws(shared.mesh.device) as has_drawn,
+            # The time shows this machine's speed. A pass in two blocks counts its size only once.
             gradients.undisturbed(self._size if has_backward else 0),
         ):
             yield
         gradients.undisturbed_s += spared_s
-        self._has_effects |= (has_drawn() and not self._draws) or python_random_states() != before
+        has_drawn_unexpectedly = has_drawn() and not self._draws
+        if has_drawn_unexpectedly or python_random_states() != python_states:
+            self._has_effects = True
 
     def finish(self, result: Any = None) -> Callable[[], Any]:
         """Count the pass, and send the owner's small `result`, such as its loss, behind its gradients.
@@ -198,15 +265,19 @@ class LibraryPass:
         self.scope.close()
         shared.gradients.count_pass()
         if self._draws:
+            # The owner's draws were rewound. All machines move on alike, so that the next pass gets other numbers.
             randomness.skip_ahead(shared.mesh.device, shared.steps(), self._box.rotation.taken)
         if not self.is_mine:
             return shared.deliveries.expect(self._owner, self._accept).result
-        message = result, self._has_effects or (self._is_owners_last and self._box.has_changed())
+        # Comparing the model with its snapshot waits for the device, so a machine does that once in a step.
+        has_effects = self._has_effects or (self._is_owners_last and self._box.has_changed())
+        message = (result, has_effects)
         shared.deliveries.send(message)
         self._accept(message)
         return lambda: result
 
     def _accept(self, message: tuple[Any, bool]) -> Any:
+        """Return the result in the owner's message. Every machine calls this, so all learn of the pass's effects."""
         result, has_effects = message
         if has_effects:
             self._box.on_late_effects()

@@ -1,4 +1,12 @@
-"""Decide which machine computes each pass of a step. It uses no clock, so a run can be repeated."""
+"""Decide which machine computes each pass of a step, when the machines take turns.
+
+A pass is the forward and backward pass over one batch, and a step that accumulates gradients has several. Every machine
+has its own `Rotation`, and makes the same calls on it, so all name the same rank without a message. The decision uses
+no clock: which machine adds which gradients decides the last bits of the result, and a run must be repeatable.
+
+`PassesInTurn` in `passes.py` owns the rotation for training. It calls `plan` when a library has read a step's batches,
+and `restart` when the gradients are complete. In between, it or `black_box.py` calls `take` once for each pass.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +17,24 @@ from paceline.model import trees
 
 
 class Rotation:
-    """Keeps the machines' loads in proportion to their `shares`. A pass's size is the number of its input's elements.
+    """Assigns the passes of a step to ranks, so that their loads stay in proportion to their `shares`.
 
-    The leader hands out the batches, so it comes last among machines that are free together.
+    A rank's load is the total size of its passes in this step, as `size_of` gives them. Its load divided by its share
+    estimates when it will be free. Without a plan, each pass goes to the rank that is free first:
 
     >>> rotation = Rotation([5, 3])
     >>> [rotation.take(1) for _ in range(8)]
     [1, 0, 0, 1, 0, 1, 0, 0]
+
+    After `plan`, `take` follows the plan, whatever size it gets:
+
     >>> rotation.plan([10, 80, 30, 20, 20])
     >>> [rotation.take(0) for _ in range(5)]
     [1, 0, 1, 1, 0]
+
+    Attributes:
+        shares: By rank, its part of a step's work. Only the proportions matter.
+        taken: The number of calls of `take` in this step.
     """
 
     def __init__(self, shares: Sequence[float]) -> None:
@@ -26,45 +42,57 @@ class Rotation:
         self.restart()
 
     def restart(self) -> None:
-        """Begin a step."""
+        """Begin a step whose passes are not known yet."""
         self._loads = [0.0] * len(self.shares)
-        self._planned: list[int] = []
+        self._planned_ranks: list[int] = []
+        """The rank of each planned pass that has not been taken yet."""
         self.taken = 0
 
     def plan(self, sizes: Sequence[float]) -> None:
         """Begin a step whose passes are known. Each goes, longest first, to the machine that would finish it first."""
         self.restart()
         loads = [0.0] * len(self.shares)
-        self._planned = [0] * len(sizes)
-        for index in sorted(range(len(sizes)), key=lambda index: -sizes[index]):
-            ends = [(load + sizes[index]) / share for load, share in zip(loads, self.shares, strict=True)]
-            self._planned[index] = rank = ends.index(min(ends))
-            loads[rank] += sizes[index]
+        self._planned_ranks = [0] * len(sizes)
+        longest_first = sorted(range(len(sizes)), key=lambda index: -sizes[index])
+        for index in longest_first:
+            size = sizes[index]
+            end_times = [(load + size) / share for load, share in zip(loads, self.shares, strict=True)]
+            rank = end_times.index(min(end_times))
+            self._planned_ranks[index] = rank
+            loads[rank] += size
 
     def take(self, size: float) -> int:
-        """Return the rank that computes the next pass."""
+        """Assign the next pass, which has this `size`, and return the rank that computes it."""
         self.taken += 1
-        rank = self._planned.pop(0) if self._planned else self._next(self._loads, size or 1)
-        self._loads[rank] += size or 1
+        size = size or 1  # A pass over empty tensors must still advance the rotation.
+        rank = self._planned_ranks.pop(0) if self._planned_ranks else self._first_free_rank(self._loads, size)
+        self._loads[rank] += size
         return rank
 
     def has_more(self, rank: int, passes: int) -> bool:
-        """Return whether `rank` is likely to compute one of the next `passes`."""
-        if self._planned:
-            return rank in self._planned
+        """Return whether `rank` is likely to compute one of the next `passes`.
+
+        A rank without further passes sends its gradients during its backward pass. A wrong guess only costs time.
+        """
+        if self._planned_ranks:
+            return rank in self._planned_ranks
+        # The coming passes are unknown, so they count as being of the mean size so far.
+        mean_size = sum(self._loads) / self.taken if self.taken else 1
         loads = list(self._loads)
-        size = sum(self._loads) / (self.taken or 1) or 1
         for _ in range(passes):
-            if (chosen := self._next(loads, size)) == rank:
+            chosen = self._first_free_rank(loads, mean_size)
+            if chosen == rank:
                 return True
-            loads[chosen] += size
+            loads[chosen] += mean_size
         return False
 
-    def _next(self, loads: Sequence[float], size: float) -> int:
-        """A follower needs its batch when it starts, and the leader cannot send one until its own pass has ended."""
-        starts = [load / share for load, share in zip(loads, self.shares, strict=True)]
-        starts[0] += size / self.shares[0] / 2
-        return starts.index(min(starts))
+    def _first_free_rank(self, loads: Sequence[float], size: float) -> int:
+        """Return the rank that could start a pass of this `size` first."""
+        start_times = [load / share for load, share in zip(loads, self.shares, strict=True)]
+        # Rank 0, the leader, hands out the batches, which it cannot do during a pass of its own. It counts as busy for
+        # half a pass longer, so that it comes last among ranks that are free together.
+        start_times[0] += size / self.shares[0] / 2
+        return start_times.index(min(start_times))
 
 
 def size_of(batch: Any) -> int:
