@@ -1,8 +1,19 @@
-"""Split a loader so that every worker gets the same number of batches and every example counts once."""
+"""Split a library's training loader so that every worker gets the same number of batches and every example counts once.
+
+Trainer, accelerate and Lightning count their own steps, so all workers must make the same steps. Their integrations
+wrap the loader that one process would read in a `ShardedLoader`. Every worker computes the same order of examples, cuts
+it into *global batches*, and takes its own part of each. Here, `world` is the number of workers that divide the data.
+Machines that form one worker count as one, and all read every batch.
+
+- A *listed* loader has a sampler whose indices can be listed, so a worker loads only its own examples. Any other
+  loader is a *stream*: every worker reads all batches, and keeps one of every `world`.
+- A *filler* is a copy of worker 0's batch that has no weight. A worker gets one if the last global batch has nothing
+  for it, so that it still takes the step.
+- A *pass* is one iteration over the loader. A *peek* is a pass that trains nothing, as in `next(iter(loader))`.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import itertools
 from collections import deque
@@ -23,225 +34,361 @@ from paceline.train.lockstep.steps import BatchInfo, Lockstep
 from paceline.train.resume.sampler_state import SamplerState
 
 SCRIPT_SEEDS = 2**32
+"""The script's seed enters the order of the examples modulo this number."""
 
 CHECKED_BATCHES = 20
 """Only the first batches of an epoch are searched for padding, because the search waits for the device."""
 
 
 def split(examples: Sequence[Any], batch_size: int, world: int) -> list[list[Any]]:
-    """Split a global batch evenly among at most `world` workers. Batch norm fails on one example, so avoid that size.
+    """Split a global batch evenly among at most `world` workers, in parts of at most `batch_size` examples.
+
+    Batch norm fails on one example, so a short global batch goes to fewer workers if that avoids such a part.
 
     >>> split(range(5), batch_size=4, world=2), split(range(3), batch_size=4, world=2)
     ([[0, 1], [2, 3, 4]], [[0, 1, 2]])
     """
     size = len(examples)
-    count = max(-(-size // batch_size), min(world, size // MIN_SPLIT_BATCH))
+    needed_parts = _divide_rounding_up(size, batch_size)
+    wanted_parts = min(world, size // MIN_SPLIT_BATCH)
+    count = max(needed_parts, wanted_parts)
     return [list(examples[size * i // count : size * (i + 1) // count]) for i in range(count)]
 
 
+def _divide_rounding_up(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
+
+
 class LoaderWrapper(LoaderView):
-    """A loader that a library reads. `unsharded` is the one that a single process would read."""
+    """A loader that a library reads. It shows the attributes of the loader that it wraps, such as `dataset`.
+
+    Attributes:
+        unsharded: The loader that a single process would read.
+    """
 
     def __init__(self, loader: Any, lockstep: Lockstep) -> None:
-        self.unsharded = self._loader = loader
+        self.unsharded = loader
+        self._loader = loader
         self._lockstep = lockstep
 
 
 class ShardedLoader(LoaderWrapper):
-    """One worker's shard of `loader`.
+    """One worker's shard of a training loader. All workers must iterate over theirs together.
 
-    If the last global batch has nothing for this worker, it gets a filler: worker 0's batch, which counts for nothing.
-    `pending` describes the batches that were yielded, oldest first; the training loop removes them. With
-    `split_batches`, the loader's batch size is the global one.
+    Args:
+        loader: The loader that one process would read.
+        lockstep: The connection to the other workers.
+        split_batches: Whether the loader's batch size is the global one, instead of each worker's.
+        epoch: The number of the first epoch.
+
+    Attributes:
+        pending: Describes the batches that were yielded, oldest first. A library may read ahead, so its integration
+            removes each entry only when the loop takes up that batch.
+        epoch: The epoch of the latest pass. A peek also takes an epoch's number.
+        open_pass: Starts a pass. `LoopCheckpoints` replaces it, to save and restore the loop between two batches.
+        seed: Seeds the order of the examples. The first pass takes it from the job's seed and the script's.
+        skipped: The number of batches that the next pass leaves out, because a library has resumed from its own files.
+        digest: A hash of this epoch's order of examples, or of a stream's first batch.
+        bookmarks: A stream's own saved states, from which it can resume without reading the earlier batches.
+        sampler_state: What the script has changed in a listed loader's sampler, for checkpoints.
+
+    Raises:
+        DataError: The loader's batches cannot be divided among the workers.
     """
 
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool = False, epoch: int = 0) -> None:
         super().__init__(loader, lockstep)
         if not split_batches:  # Otherwise the global batch does not depend on the job.
-            self._loader = loader = lockstep.worker.apply_batch_size(loader)
+            loader = lockstep.worker.apply_batch_size(loader)
+            self._loader = loader
+        world = lockstep.world
         self.pending: deque[BatchInfo] = deque()
-        self.first_epoch, self.epoch = epoch, epoch - 1
+        self.first_epoch = epoch
+        self.epoch = epoch - 1
         self.open_pass: Callable[[ShardedLoader], Iterator[Any]] = ShardedLoader.read
-        """Starts a pass. The training loop replaces it to save and restore its state between batches."""
         self.seed: int | None = None
-        """Seeds the order of the examples. The first pass takes it from the job's seed and the script's."""
         self.skipped = 0
-        """The number of batches that the next pass leaves out, because a library has resumed from its own files."""
         self.digest = ""
-        """A hash of this epoch's order of examples, or of a stream's first batch."""
-        self._passes = self._first_batch = 0
-        self._peeks: list[int] = []
-        self._backward_passes = -1
-        """The worker's number of backward passes when the last pass began."""
-        self._window_spans_epochs = self._is_compared = False
-        self._sizes: deque[int | None] = deque()
-        self._sampling: Sampling | None = None
-        self._global_batch = world = lockstep.world
         self.bookmarks = LoaderBookmarks(loader, spacing=world)
-        """Only a stream uses them."""
-        self.sampler_state = SamplerState(None, None)
-        if (sampling := listed_sampling(loader)) is not None:
-            self._loader, self._sampling = drawing_from(loader, sampling, self._indices), sampling
+        self.sampler_state = SamplerState(sampler=None, dataset=None)
+        self._passes = 0
+        """The passes that this object has begun or skipped."""
+        self._first_batch = 0
+        """The index of the batch at which `_indices` or `_stream` starts the current pass."""
+        self._peeks: list[int] = []
+        """The epochs before the latest pass that were peeks."""
+        self._backward_passes = -1
+        """The worker's number of backward passes when the latest pass began, or -1 if there is no such pass."""
+        self._keeps_pending = False
+        """Whether the entries that the latest pass has left in `pending` belong to batches that may still train."""
+        self._is_compared = False
+        self._example_counts: deque[int | None] = deque()
+        """For each batch that has been chosen and not yet yielded: 0 for a filler, and None if it must be counted."""
+        self._sampling: Sampling | None = None
+        """How a listed loader forms its batches. It is None for a stream."""
+        self._global_batch = world
+        """The items in a global batch. They are whole batches for a stream or a custom batch sampler."""
+
+        sampling = listed_sampling(loader)
+        if sampling is not None:
+            # A copy of the loader takes its indices from `_indices` in place of its sampler.
+            self._loader = drawing_from(loader, sampling, self._indices)
+            self._sampling = sampling
             self.sampler_state = SamplerState(sampling.sampler, loader.dataset)
-            self._global_batch = sampling.batch * (1 if split_batches else world)
-        if split_batches and (self._sampling is None or self._global_batch % world):
+            self._global_batch = sampling.batch if split_batches else sampling.batch * world
+        self._check_global_batch(split_batches)
+
+    def _check_global_batch(self, split_batches: bool) -> None:
+        world = self._lockstep.world
+        is_listed = self._sampling is not None
+        is_divisible = is_listed and self._global_batch % world == 0
+        if split_batches and not is_divisible:
             fix = f"use a dataset with a length and a batch_size that is a multiple of {world}"
             raise DataError(f"split_batches=True cannot divide this loader's batches among {world} workers", fix)
-        if self._sampling is not None and not len(self):
+        if is_listed and len(self) == 0:
             what = f"The dataset does not fill one global batch of {self._global_batch} examples"
             raise DataError(what, "use a smaller batch size, fewer workers or drop_last=False")
 
     def __len__(self) -> int:
+        """Return the number of global batches. Raises TypeError for a stream without a length."""
         if self._sampling is None:
-            return -(-len(self._loader) // self._global_batch)
-        full, rest = divmod(self._sampling.count(self._seed) or 0, self._global_batch)
-        return full + (rest > 0 and not self._sampling.drop_last)
+            return _divide_rounding_up(len(self._loader), self._global_batch)
+        items = self._sampling.count(self._epoch_seed) or 0
+        if self._sampling.drop_last:
+            return items // self._global_batch
+        return _divide_rounding_up(items, self._global_batch)
+
+    # Reading a pass ---------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Any]:
         self._lockstep.loop.begin_epoch()
         return self.open_pass(self)
 
     def read(self, first: int = 0) -> Iterator[Any]:
-        """Yield the next epoch's batches. They begin with the batch of index `first`."""
+        """Yield the next epoch's batches, from the one of index `first` on. By default, that index is `skipped`."""
         self._choose_seed()
         if not self._is_compared:
             self._is_compared = True
             self._lockstep.compare_data(self.unsharded)
-        self._peeks, self._backward_passes = self.peeks_so_far(), self._lockstep.backward_passes
-        first, self.skipped = first or self.skipped, 0
-        self.epoch, self._passes = self.epoch + 1, self._passes + 1
-        self._first_batch = first if self._sampling is None or self._can_skip else 0
-        self._sizes.clear()
-        if not self._window_spans_epochs:
-            self.pending.clear()
-        self._window_spans_epochs, index, length = False, 0, 0
-        with contextlib.suppress(TypeError):  # no len()
-            length = len(self)
-        for index, batch in enumerate(self._stream() if self._sampling is None else self._loader):
-            if not self._sizes:
-                what = f"{type(self.unsharded).__name__} yields batches that its sampler did not choose"
-                raise DataError(f"{what}, so it cannot be divided among the workers", "use a plain DataLoader")
-            size = self._sizes.popleft()
-            if index + self._first_batch < first:
+        first = first or self.skipped
+        self._begin_pass(first)
+        length = self._length_if_known()
+        batches = self._stream() if self._sampling is None else self._loader
+        loaded = 0
+        for batch in batches:
+            loaded += 1
+            examples = self._take_example_count()
+            number = self._first_batch + loaded  # It counts the epoch's batches from 1.
+            if number <= first:  # This batch could not be left out unread.
                 continue
-            batch = self._lockstep.loop.align(batch)
-            examples = count_examples(batch) if size is None else size
-            is_padded, number = index < CHECKED_BATCHES and has_padding(batch), index + self._first_batch + 1
-            self.pending.append(BatchInfo(examples, is_padded, length, self.epoch - len(self._peeks), number))
+            batch = self._lockstep.loop.align(batch)  # The ranks of one worker, such as machines, need the same batch.
+            info = BatchInfo(
+                examples=count_examples(batch) if examples is None else examples,
+                is_padded=loaded <= CHECKED_BATCHES and has_padding(batch),
+                length=length,
+                epoch=self.epoch - len(self._peeks),
+                number=number,
+            )
+            self.pending.append(info)
             yield batch
-        self._window_spans_epochs = len(self.pending) <= index  # A pass that only read the data leaves all pending.
+        # A loop that reads ahead may train on this pass's last batches after it has opened the next pass. If it has
+        # taken up no batch at all, it has only read the data, and the next pass must forget these entries.
+        self._keeps_pending = len(self.pending) < loaded
 
     def _choose_seed(self) -> None:
-        """Let a seed that the script has set change the order, as it does in one process."""
-        if self.seed is None:
-            of_job = self._lockstep.worker.job.seed
-            of_script = self._lockstep.broadcast("the seed", torch.initial_seed() % SCRIPT_SEEDS)
-            self.seed = of_job + (0 if of_script == of_job else of_script * SEEDS_PER_JOB)
-
-    def bookmark(self, drawn: int) -> dict[str, Any] | None:
-        """Return a stream's own state from before the last of so many batches, if it has one."""
-        return self.bookmarks.latest(self.epoch, (drawn - 1) * self._lockstep.world)
-
-    def first_to_repeat(self, drawn: int) -> int:
-        """Return the first of so many batches that a resumed run must draw again."""
-        if self._sampling is None:
-            return max(drawn - 1, 0)
-        return max(drawn - 2, 0) if self._can_skip else 0  # accelerate's loaders read one batch ahead.
+        """Set `seed` once. A seed that the script has set changes the order, as it does in one process."""
+        if self.seed is not None:
+            return
+        job_seed = self._lockstep.worker.job.seed
+        # The workers may have different seeds, but they need the same order.
+        script_seed = self._lockstep.broadcast("the seed", torch.initial_seed() % SCRIPT_SEEDS)
+        self.seed = job_seed if script_seed == job_seed else job_seed + script_seed * SEEDS_PER_JOB
 
     @property
-    def _can_skip(self) -> bool:
+    def _epoch_seed(self) -> int:
+        """The seed of the current epoch's order."""
+        seed = self.seed or 0
+        epoch = max(self.epoch, 0)  # `len()` may be called before the first pass.
+        return (seed * SEEDS_PER_JOB + epoch) % 2**63
+
+    def _begin_pass(self, first: int) -> None:
+        """Close the record of the previous pass, and advance to the next epoch."""
+        self._peeks = self.peeks_so_far()
+        self._backward_passes = self._lockstep.backward_passes
+        self.skipped = 0
+        self.epoch += 1
+        self._passes += 1
+        # Where the source cannot start at `first`, `read` loads the earlier batches and drops them.
+        can_start_at_first = self._sampling is None or self._can_skip_unread
+        self._first_batch = first if can_start_at_first else 0
+        self._example_counts.clear()
+        if not self._keeps_pending:
+            self.pending.clear()
+        self._keeps_pending = False  # It stays so if the script leaves this pass early.
+
+    @property
+    def _can_skip_unread(self) -> bool:
         """Whether listed batches can be left out unread. Loader processes need them for their random state."""
         return self._sampling is not None and not self._loader.num_workers
 
-    @property
-    def layout(self) -> str:
-        """The sizes that a resumed run must keep."""
-        if self._sampling is None:
-            return f"a stream with batch size {getattr(self._loader, 'batch_size', None)}"
-        return f"{self._sampling.count(0)} items in global batches of {self._global_batch}"
+    def _length_if_known(self) -> int:
+        try:
+            return len(self)
+        except TypeError:  # A stream need not have a length.
+            return 0
 
-    @property
-    def sizes(self) -> list[int | None]:
-        """The items in an epoch, and the examples in a global batch. Each is None if it is unknown."""
-        if self._sampling is not None:
-            return [self._sampling.count(0), None if self._sampling.yields_batches else self._global_batch]
-        size = getattr(self._loader, "batch_size", None)
-        return [None, size and size * self._global_batch]
+    def _take_example_count(self) -> int | None:
+        """Return what `_indices` or `_stream` has noted for the batch that has just been loaded."""
+        if not self._example_counts:
+            what = f"{type(self.unsharded).__name__} yields batches that its sampler did not choose"
+            raise DataError(f"{what}, so it cannot be divided among the workers", "use a plain DataLoader")
+        return self._example_counts.popleft()
 
-    def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
-        """Return the finished passes that trained nothing, as in `next(iter(loader))`."""
-        is_untrained = not is_in_pass and self._backward_passes == self._lockstep.backward_passes
-        return [*self._peeks, self.epoch] if is_untrained else self._peeks
-
-    def skip_epoch(self) -> None:
-        """Advance the loader's generators and counters as a pass would, without loading data."""
-        self._choose_seed()
-        self.epoch, self._passes = self.epoch + 1, self._passes + 1
-        if self._sampling is not None:
-            consume_base_seed(self._loader, self._passes == 1)
-            consume_base_seed(self.unsharded, self.epoch == 0)
-            self.sampler_state.undo_replay()
-            self._sampling.order(self._seed)
-
-    def seek(self, first_epoch: int, epoch: int, peeks: list[int]) -> None:
-        """Make `epoch` the next one of a loader that was created for `first_epoch`."""
-        self.first_epoch, self.epoch = first_epoch, min(first_epoch + self._passes, epoch) - 1
-        while self.epoch + 1 < epoch:
-            self.skip_epoch()
-        self._peeks, self._backward_passes = peeks, -1
-
-    @property
-    def _seed(self) -> int:
-        return ((self.seed or 0) * SEEDS_PER_JOB + max(self.epoch, 0)) % 2**63
+    # Choosing this worker's batches -----------------------------------------------------------------------------------
 
     def _indices(self) -> Iterator[Any]:
-        """Yield this worker's batches of indices, so that it loads no other examples."""
-        sampling, rank, world, size = self._sampling, self._lockstep.rank, self._lockstep.world, self._global_batch
+        """Yield this worker's batches of indices for a listed loader, so that it loads no other examples."""
+        sampling = self._sampling
         assert sampling is not None
-
-        def shuffle() -> Sequence[Any]:
-            self.sampler_state.before_shuffle(self.epoch)
-            consume_base_seed(self.unsharded, self.epoch == 0)
-            return self._programs_order(sampling) if self._lockstep.worker.job.command else sampling.order(self._seed)
-
-        order = self.sampler_state.shuffling(self.epoch, shuffle)
-        self._compare("order of examples", digest(order))
-        starts = range(0, len(order) - (len(order) % size if sampling.drop_last else 0), size)
-        turn = self._lockstep.loop.first_batch(len(starts))
-        for start in itertools.islice(itertools.chain(starts[turn:], starts[:turn]), self._first_batch, None):
-            drawn = order[start : start + size]
-            batches = drawn if sampling.yields_batches else split(drawn, size // world, world)
+        rank = self._lockstep.rank
+        world = self._lockstep.world
+        size = self._global_batch
+        # In a resumed run, `shuffling` gives the sampler the state that it had at the saved run's shuffle.
+        order = self.sampler_state.shuffling(self.epoch, functools.partial(self._shuffle, sampling))
+        self._check_same_on_all_workers("order of examples", digest(order))
+        end = len(order) - len(order) % size if sampling.drop_last else len(order)
+        starts = range(0, end, size)
+        # Only a federation's client has an offset: it starts further on in each round, and wraps around.
+        offset = self._lockstep.loop.first_batch(len(starts))
+        rotated_starts = itertools.chain(starts[offset:], starts[:offset])
+        for start in itertools.islice(rotated_starts, self._first_batch, None):
+            items = order[start : start + size]
+            batches = items if sampling.yields_batches else split(items, size // world, world)
             if rank < len(batches):
-                self._sizes.append(len(batches[rank]) if isinstance(batches[rank], list) else None)
-                yield batches[rank]
-            else:
-                self._sizes.append(0)
+                own = batches[rank]
+                self._example_counts.append(len(own) if isinstance(own, list) else None)
+                yield own
+            else:  # This worker gets a filler.
+                self._example_counts.append(0)
                 yield batches[0]
 
-    def _programs_order(self, sampling: Sampling) -> Sequence[Any]:
-        """Shuffle as the command does without paceline, from the writer's state of PyTorch's generator."""
-        own = torch.get_rng_state().numpy().tobytes()
-        writers, generator = self._lockstep.broadcast("the random state", own), torch.Generator()
-        generator.set_state(torch.frombuffer(bytearray(writers), dtype=torch.uint8))
-        order = sampling.order(self._seed, generator)
-        if own == writers:
+    def _shuffle(self, sampling: Sampling) -> Sequence[Any]:
+        """Return all items of this epoch, in the order of the script's sampler."""
+        self.sampler_state.before_shuffle(self.epoch)
+        # The script's own loader never runs. It would draw a seed now, from a generator that its sampler may share.
+        consume_base_seed(self.unsharded, is_first=self.epoch == 0)
+        if self._lockstep.worker.job.command:
+            return self._shuffle_as_plain_program(sampling)
+        return sampling.order(self._epoch_seed)
+
+    def _shuffle_as_plain_program(self, sampling: Sampling) -> Sequence[Any]:
+        """Shuffle as the command of `paceline run` does without paceline: from PyTorch's global generator.
+
+        The workers' generators may differ, so all use the state of the worker that writes the program's files.
+        """
+        own_state = torch.get_rng_state().numpy().tobytes()
+        writers_state = self._lockstep.broadcast("the random state", own_state)
+        generator = torch.Generator()
+        generator.set_state(torch.frombuffer(bytearray(writers_state), dtype=torch.uint8))
+        order = sampling.order(self._epoch_seed, generator)
+        # The shuffle advances the global generator as in one process. A worker with another state keeps that.
+        if own_state == writers_state:
             torch.set_rng_state(generator.get_state())
         return order
 
     def _stream(self) -> Iterator[Any]:
-        """Read all batches with the same random numbers as the other workers, and keep one of each round."""
-        rank, world = self._lockstep.rank, self._lockstep.world
-        on_start = functools.partial(self._compare, "first batch")
-        stream = read_shared(self.bookmarks, self.epoch, self._seed, self._first_batch * world, on_start)
+        """Read all of a stream's batches with the same random numbers as the other workers, and yield this worker's."""
+        rank = self._lockstep.rank
+        world = self._lockstep.world
+        stream = read_shared(
+            self.bookmarks,
+            epoch=self.epoch,
+            seed=self._epoch_seed,
+            skip=self._first_batch * world,
+            on_start=functools.partial(self._check_same_on_all_workers, "first batch"),
+        )
         for batches in rounds(self._loader, stream, world):
-            self._sizes.append(None if rank < len(batches) else 0)
-            yield batches[rank if rank < len(batches) else 0]
+            if rank < len(batches):
+                self._example_counts.append(None)
+                yield batches[rank]
+            else:  # This worker gets a filler.
+                self._example_counts.append(0)
+                yield batches[0]
 
-    def _compare(self, what: str, own_digest: str) -> None:
+    def _check_same_on_all_workers(self, what: str, own_digest: str) -> None:
+        """Set `digest`, and raise DataError if another worker's differs, because their shards could then overlap."""
         self.digest = own_digest
-        if self._lockstep.world > 1 and len(set(self._lockstep.gather("start of an epoch", self.digest).values())) > 1:
+        if self._lockstep.world == 1:
+            return
+        digests = self._lockstep.gather("start of an epoch", own_digest)
+        if len(set(digests.values())) > 1:
             raise DataError(
                 f"The training loader's {what} differs between workers in epoch {self.epoch}",
                 "give every worker the whole dataset and the same seed; paceline splits it. If a Trainer's workers "
                 "have their own seeds, set its data_seed",
             )
+
+    # Saving and resuming, for `checkpoints.py` and the libraries' own checkpoints -------------------------------------
+
+    @property
+    def layout(self) -> str:
+        """Describes the sizes that a resumed run must keep. Checkpoints store this text."""
+        if self._sampling is None:
+            return f"a stream with batch size {getattr(self._loader, 'batch_size', None)}"
+        return f"{self._sampling.count(seed=0)} items in global batches of {self._global_batch}"
+
+    @property
+    def sizes(self) -> list[int | None]:
+        """The items in an epoch, and the examples in a global batch, as checkpoints store them. None means unknown."""
+        if self._sampling is None:
+            batch_size = getattr(self._loader, "batch_size", None)
+            return [None, None if batch_size is None else batch_size * self._global_batch]
+        examples = None if self._sampling.yields_batches else self._global_batch
+        return [self._sampling.count(seed=0), examples]
+
+    def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
+        """Return the epochs of the finished passes that were peeks. A resumed script must get their batches again.
+
+        Args:
+            is_in_pass: Whether the latest pass is still running, so that it may yet train.
+        """
+        has_trained = self._backward_passes != self._lockstep.backward_passes
+        if is_in_pass or has_trained:
+            return self._peeks
+        return [*self._peeks, self.epoch]
+
+    def bookmark(self, drawn: int) -> dict[str, Any] | None:
+        """Return a stream's own state from before the last of this worker's `drawn` batches, if it has one."""
+        return self.bookmarks.latest(self.epoch, (drawn - 1) * self._lockstep.world)
+
+    def first_to_repeat(self, drawn: int) -> int:
+        """Return the index from which a resumed run must read again, if the saved run had `drawn` so many batches."""
+        if self._sampling is None:
+            return max(drawn - 1, 0)
+        if self._can_skip_unread:
+            return max(drawn - 2, 0)  # accelerate's loaders read one batch ahead.
+        return 0
+
+    def skip_epoch(self) -> None:
+        """Advance the loader's generators and counters as a pass would, without loading data."""
+        self._choose_seed()
+        self.epoch += 1
+        self._passes += 1
+        if self._sampling is None:
+            return
+        # The copy that loads the batches and the script's own loader each have a generator.
+        consume_base_seed(self._loader, is_first=self._passes == 1)
+        consume_base_seed(self.unsharded, is_first=self.epoch == 0)
+        self.sampler_state.undo_replay()
+        self._sampling.order(self._epoch_seed)  # The order is not needed, but drawing it advances the sampler.
+
+    def seek(self, first_epoch: int, epoch: int, peeks: list[int]) -> None:
+        """Make `epoch` the next one of a loader that was created for `first_epoch`, and restore its `peeks`."""
+        self.first_epoch = first_epoch
+        # The passes that this object has already made have advanced the generators, so only the others are skipped.
+        next_epoch = min(first_epoch + self._passes, epoch)
+        self.epoch = next_epoch - 1
+        while self.epoch + 1 < epoch:
+            self.skip_epoch()
+        self._peeks = peeks
+        self._backward_passes = -1
