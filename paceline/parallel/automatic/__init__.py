@@ -4,8 +4,9 @@ Read it in this order:
 
 1. `ways.py` defines a choice, and what is measured for it. `kinds/` has one module for each kind of way.
 2. `adaptive_model.py` passes the script's calls to the active way. `arrangement.py` holds that way, and moves
-   the weights for another one.
-3. `step_clock.py` times the real steps, from which `real_steps.py` makes a first profile, and `links.py` times the
+   the weights for another one. `fallbacks.py` leaves a way that cannot compute what the script does.
+3. `step_profiles.py` describes a step to the chooser.
+   `step_clock.py` times the real steps, from which `real_steps.py` makes a first profile, and `links.py` times the
    links. A pipeline or tight memory needs the trials of `measurement.py`, `timed_pass.py` and `allocations.py`.
    `prediction.py` turns a profile into each way's time and memory, with `timing.py` and `peak_memory.py`.
 4. `chooser.py` decides, when `step_watch.py` asks for it. `announcer.py` says so in the words of `report.py` and

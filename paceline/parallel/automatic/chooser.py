@@ -55,13 +55,10 @@ class Measurable(Protocol):
     def whole_passes(self) -> list[list[real_steps.PassTime]]:
         """Return by rank the times of the passes that every machine has computed."""
 
-    def measure(self, work: Workload) -> Profile:
+    def measure(self, work: Workload, is_fresh: bool) -> Profile:
         """Raise ModelError if the model fails in trial passes."""
 
     def side_calls(self) -> list[SideCall]: ...
-
-    def fall_back(self, error: ModelError) -> None:
-        """Continue on the leader alone, without a prediction. Raise `error` if it lacks the memory."""
 
 
 class _Review(NamedTuple):
@@ -79,6 +76,9 @@ class Chooser:
     A model that fits starts at once: in equal turns if a library allows those, and otherwise whole on every machine
     until a warm pass has been timed. Trial passes run only if it may not fit, or if a pipeline could win.
 
+    Args:
+        fall_back: Continues on the leader alone, without a prediction. It raises its error if that lacks the memory.
+
     Attributes:
         announcer: Prints and logs the choices.
         on_adopted: Receives each choice when it has taken effect.
@@ -86,11 +86,19 @@ class Chooser:
         has_trained: Whether moving a trained weight means sending it.
     """
 
-    def __init__(self, model: Measurable, arrangement: Arrangement, mesh: LinkMesh, memory: MemoryWatch) -> None:
+    def __init__(
+        self,
+        model: Measurable,
+        arrangement: Arrangement,
+        mesh: LinkMesh,
+        memory: MemoryWatch,
+        fall_back: Callable[[ModelError], None],
+    ) -> None:
         self.announcer = Announcer(mesh)
         self.on_adopted: Callable[[Prediction], object] = lambda _: None
         self.keeps_way = self.has_trained = False
         self._model = model
+        self._fall_back = fall_back
         self._arrangement = arrangement
         self._mesh = mesh
         self._watch = StepWatch()
@@ -125,6 +133,11 @@ class Chooser:
     @property
     def has_measured(self) -> bool:
         return bool(self._measured) or self.times_steps
+
+    @property
+    def _is_fresh(self) -> bool:
+        """Whether the model has had no pass yet."""
+        return not (self.has_trained or self.has_measured)
 
     @property
     def times_steps(self) -> bool:
@@ -332,7 +345,7 @@ class Chooser:
     def _try_layers(self, outline: Profile, work: Workload) -> None:
         """Run the trial passes without which no pipeline can be cut. If they fail, only a pipeline is ruled out."""
         try:
-            real_steps.add_trials(outline, self._model.measure(work))
+            real_steps.add_trials(outline, self._model.measure(work, self._is_fresh))
         except ModelError as error:
             outline.obstacles["pipeline"] = error.what
 
@@ -341,10 +354,10 @@ class Chooser:
         if caller in self._measured or len(self._measured) == MAX_WATCHED_MODULES:
             return
         try:
-            profile = self._memory.on_measured(self._model.measure(work), work, caller)
+            profile = self._memory.on_measured(self._model.measure(work, self._is_fresh), work, caller)
         except ModelError as error:
             if self.awaits_step or is_out_of_memory(error) or not self._arrangement.is_everywhere:
-                self._model.fall_back(error)
+                self._fall_back(error)
             else:  # A custom kernel may fail only in a trial, and real steps need none.
                 self._outline = self._model.outline(work)
                 self._outline.obstacles["pipeline"] = error.what

@@ -40,7 +40,7 @@ def local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
                 notice(f"{coupling}, and the stages lack the memory to step all weights; a server's copy may differ")
             return {}
         if split.adaptive is not None:
-            split.adaptive.pipeline_drawback = coupling
+            split.adaptive.profiles.pipeline_drawback = coupling
     for each in found.values():
         each.start()
     return found
