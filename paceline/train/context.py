@@ -58,7 +58,7 @@ class WorkerContext:
     def check_position_known(self) -> None:
         """Raise DataError if the job saves checkpoints, but its loop has no position to record."""
         if self.loops.loader is None and self.model is not None and (any(self.job.saves) or self.state.is_replaying):
-            with self.state.needed_by_checkpoints():
+            with self.state.checkpointer.refusing_on_error():
                 self.loops.check_position_known()
 
     @property

@@ -102,7 +102,7 @@ class Preparation:
         context = self._context
         guards.check_unwrapped(self._model)
         # These read the state dict, which a split model would have to gather.
-        context.state.names = spec_names(self._model)
+        context.state.components.names = spec_names(self._model)
         context.pretrained = describe_pretrained(self._model) if context.rank == 0 else None
         self._stepper.checks.watch_hooks(self._model)
         self._transform_model()
@@ -138,7 +138,7 @@ class Preparation:
         context, job = self._context, self._context.job
         has_peers = job.on_mismatch != "ignore" and job.max_workers * job.parallel.ranks > 1
         is_shared = has_peers and self._shares_data()
-        is_saved = any(job.saves) or context.state.position is not None
+        is_saved = any(job.saves) or context.state.replay.position is not None
         self._fingerprint = DataFingerprint(
             self._loader if is_shared or is_saved else None,
             self._data_owner,
@@ -165,7 +165,7 @@ class Preparation:
         self._source = self._make_source() if self._has_loader else None
         self._describe_setup()
         if not self._shard:
-            self._context.state.protect_own_data()
+            self._context.state.checkpointer.protect_own_data()
         self._context.client.devices = self._describe_devices()
         self._set_up_model()
         context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
@@ -225,7 +225,7 @@ class Preparation:
         """Start replaying if this worker was restarted or has joined late."""
         context = self._context
         if self._source is not None and result.in_progress:
-            context.state.aim_at(context.state.reports.fetch())
+            context.state.replay.aim_at(context.state.reports.fetch())
         elif self._source is None and (
             result.in_progress or (context.exchange.version > 0 and not context.state.is_replaying)
         ):
@@ -336,9 +336,9 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
         is_of_run = Path(path).with_name("events").joinpath("server-0.jsonl").exists()
         return state.is_replaying and (in_loop or not is_text) and not is_of_run
 
-    if any(job.saves) or (state.position is not None and not state.is_joining):
-        state.data = fingerprint
+    if any(job.saves) or (state.replay.position is not None and not state.replay.is_joining):
+        state.components.data = fingerprint
     if state.is_replaying and job.patch_torch:
         guard = FileGuard(is_protected, DURING_REPLAY)
-        state.on_replay_end = guard.end_replay
+        state.replay.on_end = guard.end_replay
         context.cleanup.callback(guard.close)

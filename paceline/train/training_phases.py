@@ -26,7 +26,7 @@ def end_phase(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
         Stopped: A worker has stopped training.
     """
     _check_supported(context, stepper)
-    context.state.check_resumed()
+    context.state.replay.check_resumed()
     exchange, client = context.exchange, context.client
     stepper.end_epoch()
     stepper.checks.finish_recording()

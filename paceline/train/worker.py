@@ -216,7 +216,7 @@ class Worker(BaseWorker):
         self._context.progress.expect(int(steps))
 
     def keep(self, name: str, thing: Kept) -> Kept:
-        self._context.state.keep(name, thing)
+        self._context.state.components.keep(name, thing)
         return thing
 
     def accumulate(self) -> contextlib.AbstractContextManager[None]:
@@ -341,14 +341,14 @@ class Worker(BaseWorker):
             context.check_position_known()
             self._stepper.checks.on_finish()
             if not context.in_flight.stopped:
-                context.state.check_resumed()
+                context.state.replay.check_resumed()
                 self._stepper.checks.loader.on_finish()
         if failed is None and context.model is not None:
             if not context.client.must_rejoin:  # Rejoining after Ctrl-C would wait for workers that may hang.
                 self._stepper.flush()
             self._stepper.checks.finish_recording()
         context.meter.set_activity("finished", self._stepper.count)
-        context.state.wait_for_write()
+        context.state.checkpointer.wait_for_write()
         message = m.Finished(early) if failed is None else m.Failed(type(failed).__name__, failed.what, failed.fix)
         return context.client.run(context.client.protocol.finish(message)).save
 

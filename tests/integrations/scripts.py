@@ -356,7 +356,7 @@ def after_step(worker: Any, step: int) -> None:
         from tests.support.models import wait_for  # not importable when torchrun runs this file
 
         os.kill(os.getpid(), signal.SIGTERM)
-        wait_for(lambda: worker._context.state.is_due)
+        wait_for(lambda: worker._context.state.checkpointer.is_due)
         worker.all_gather("signalled")
 
 

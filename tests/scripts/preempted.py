@@ -37,7 +37,7 @@ def train(worker: Any) -> None:
             schedule.step()
             if pauses and index == 2:
                 Path(PAUSED).write_text(str(os.getpid()))
-                wait_for(lambda: (due := worker._context.state._due) and due.last)
+                wait_for(lambda: (due := worker._context.state.checkpointer._due) and due.last)
         until_s = time.monotonic() + HANGS_S
         while pauses:  # Training must not finish before the checkpoint is committed.
             assert time.monotonic() < until_s

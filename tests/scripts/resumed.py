@@ -70,7 +70,7 @@ def wait_for_signal(worker: Any, folder: Path, epoch: int) -> None:
     """Before the resume, start the second epoch once a checkpoint is due, and never the third."""
     if epoch == 1 and not (folder / "waits").exists():
         (folder / "waits").touch()
-        wait_for(lambda: worker._context.state.is_due)
+        wait_for(lambda: worker._context.state.checkpointer.is_due)
     while epoch == 2 and checkpoint_folder.newest(folder) is None:
         with worker.evaluate():  # which ends with the run
             time.sleep(0.01)

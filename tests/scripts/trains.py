@@ -324,7 +324,7 @@ def go_on(worker: Any) -> None:
     for step, (x, y) in enumerate(loader):
         if step == 3:
             (Path(worker.args["folder"]) / str(worker.rank)).touch()
-            wait_for(lambda: worker._context.state._due)
+            wait_for(lambda: worker._context.state.checkpointer._due)
         mse(model, x, y).backward()
         optimizer.step()
         optimizer.zero_grad()

@@ -13,7 +13,7 @@ import torch
 
 from paceline.errors import Suspended
 from paceline.runtime.launch.threads import launch_threads
-from paceline.train.resume.worker_state import WorkerState
+from paceline.train.resume.checkpointer import Checkpointer
 from tests.support.models import HANGS_S, difference, mse, regression, small_model, values, wait_for
 
 EVERY = 2
@@ -32,7 +32,7 @@ def fit(worker: Any, after_step: Any = int) -> torch.nn.Module:
     return model
 
 
-@pytest.mark.parametrize("line", range(len(inspect.getsourcelines(WorkerState.submit)[0]) - 2))
+@pytest.mark.parametrize("line", range(len(inspect.getsourcelines(Checkpointer.submit)[0]) - 2))
 def test_a_checkpoint_is_whole_wherever_the_command_interrupts_a_capture(tmp_path: Path, line: int) -> None:
     """Worker 0 pauses before a line of its second capture, until worker 1's first has let the checkpoint begin."""
     is_paused = threading.Event()
@@ -41,17 +41,17 @@ def test_a_checkpoint_is_whole_wherever_the_command_interrupts_a_capture(tmp_pat
         state, lines = worker._context.state, iter(range(line))
 
         def pause(frame: Any, event: str, _: Any) -> Any:
-            if frame.f_code is not WorkerState.submit.__code__ or is_paused.is_set():
+            if frame.f_code is not Checkpointer.submit.__code__ or is_paused.is_set():
                 return None
             if event == "return" or (event == "line" and next(lines, None) is None):
                 is_paused.set()
-                wait_for(lambda: not state.is_due)
+                wait_for(lambda: not state.checkpointer.is_due)
             return pause
 
         def after_step(step: int) -> None:
             if step == EVERY:
                 worker._context.client.suspend()
-                wait_for(lambda: state.is_due)
+                wait_for(lambda: state.checkpointer.is_due)
                 assert worker.rank == 0 or is_paused.wait(HANGS_S)
             elif worker.rank == 0:
                 sys.settrace(pause if step == EVERY + 1 else None)

@@ -121,7 +121,7 @@ def test_a_restarted_worker_takes_the_state_of_its_peer(tmp_path: Path, settings
 
 def suspend(worker: Any) -> None:
     worker._context.client.suspend()
-    wait_for(lambda: worker._context.state.is_due)
+    wait_for(lambda: worker._context.state.checkpointer.is_due)
 
 
 def resumed_rates(folder: Path, make: Any, before: dict[str, Any], after: dict[str, Any]) -> list[float]:

@@ -44,7 +44,7 @@ def fit(kind: str, folder: Path, worker: Any) -> None:
         optimizer.step()
         optimizer.zero_grad()
         if worker.version == 13:
-            wait_for(lambda: worker._context.state.is_due)
+            wait_for(lambda: worker._context.state.checkpointer.is_due)
 
     batches = iter(loader) if kind in ("while", "steps", "range") else forever(loader)
     if kind == "while":

@@ -52,7 +52,7 @@ def train(worker: Any) -> None:
                 optimizer.zero_grad()
         if seen["batches"] == worker.args["suspend_after"]:
             worker._context.client.suspend()
-            wait_for(lambda: worker._context.state.is_due)
+            wait_for(lambda: worker._context.state.checkpointer.is_due)
     assert seen["batches"] == ROWS
 
 

@@ -44,7 +44,7 @@ from paceline.runtime.script import globals_transfer
 from paceline.split_worker.ranks.root_cause import is_broken_collective
 from paceline.train import rng_state
 from paceline.train.device import assign_device, misplaced_tensor_fix
-from paceline.train.resume.worker_state import REPLAY_FIX
+from paceline.train.resume.replay import REPLAY_FIX
 from paceline.train.worker import Worker
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class Session:
         self._exchange = parts.exchange(job, self._client, self._meter)
         checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
         self._state = state = parts.state(rank, self._client, log, folder, any(job.saves), checkpoint)
-        state.is_optional = job.saves_automatically and not job.replicas
+        state.checkpointer.is_optional = job.saves_automatically and not job.replicas
         self.worker = parts.worker_class(kind)(rank, job, self._client, self._exchange, log, self._meter, state)
         self.worker.new_exchange = self._replace_exchange
         place = None if LAUNCHED in os.environ else launcher_environment.find(os.environ)

@@ -87,7 +87,7 @@ class SplitPreparation(Preparation):
             return
         if can_replace_machine(context.job):
             try:  # The checkpoint tells which of two machines has the run's data.
-                self._fingerprint.load_state_dict(context.state.saved_data)
+                self._fingerprint.load_state_dict(context.state.replay.saved_data)
             except DataError as error:
                 raise MachineRefused(error.what, error.fix) from None
         data = self._fingerprint.sample if self._shares_data() else None

@@ -23,8 +23,9 @@ from paceline.train.data.loader_views import LoaderView
 from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry
 from paceline.train.data.script_collectives import Filler, ScriptCollectives
 from paceline.train.resume import script_loops
+from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.peeks import Peeks
-from paceline.train.resume.worker_state import WorkerState, keep_nothing
+from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
 
 MAX_PEEKS = 10
@@ -54,8 +55,8 @@ class EpochIterator:
         self.source = source
         self._collectives = collectives
         source.bookmarks.is_recording = worker_state.saves
-        if worker_state.saves or worker_state.position is not None:
-            source.sampler_state.track((worker_state.position or {}).get("sampler"))
+        if worker_state.saves or worker_state.replay.position is not None:
+            source.sampler_state.track((worker_state.replay.position or {}).get("sampler"))
         self.epoch = -1
         self.prefetchers: list[Callable[[Any], None]] = []
         self.on_replayed_epoch: Callable[[], None] = lambda: None
@@ -119,7 +120,7 @@ class EpochIterator:
             raise DataError(what, "pass it to the new call of prepare(), and use the loader that this returns")
         if self._state.is_replaying:
             script_loops.check_no_library_loop()
-            if self.epoch < 0 and self._early_peeks.is_replayed(self._state.position.get("peeks", ())):
+            if self.epoch < 0 and self._early_peeks.is_replayed(self._state.replay.position.get("peeks", ())):
                 yield from self.source.unsharded()
                 return
         self._begin()
@@ -173,7 +174,7 @@ class EpochIterator:
         (steps, read), self._unstepped_tail = self._unstepped_tail, (-1, 0)
         if steps != self._in_flight.steps:
             return
-        if not steps and self._state.position is None:
+        if not steps and self._state.replay.position is None:
             notice(
                 "no optimizer.step() in a whole epoch: nothing was trained so far. Manual updates "
                 "of parameters are not averaged: use an optimizer"
@@ -202,16 +203,16 @@ class EpochIterator:
         self.epoch += is_new
         self.is_evaluating = False
         self._entry.before_pass(self.epoch)
-        self._is_over = self._state.is_replaying and self.epoch < self._state.position["epoch"]
+        self._is_over = self._state.is_replaying and self.epoch < self._state.replay.position["epoch"]
         self._read = 0
-        if self._peeks and self.epoch == 0 and self._state.position is None:
+        if self._peeks and self.epoch == 0 and self._state.replay.position is None:
             self._state.forget_peek()
         self._state.begin_pass()
         if self._is_over:
             self.source.skip_epoch(self.epoch)
             self._state.skip_epoch()
         elif is_new and self.epoch == 0:
-            self._state.check_serializable()
+            self._state.checkpointer.check_serializable()
 
     def _leave(self) -> None:
         """Return the unread batches when the loop finishes or breaks."""
@@ -277,7 +278,7 @@ class EpochIterator:
                 self._collectives.before_batch(is_filler)
                 yield batch
                 self._collectives.after_batch(lambda: self._in_flight.is_used)
-                self._state.after_batch()
+                self._state.replay.after_batch()
                 self._in_flight.after_batch()
                 self._client.raise_if_interrupted()
                 self._give_back(self._in_flight.grants.pop_skipped(), skip=True)
@@ -289,25 +290,25 @@ class EpochIterator:
         """Open the source for this pass."""
         with self._meter.loading():
             if self._state.is_replaying:
-                position = self._state.position
+                position = self._state.replay.position
                 self.source.start.rewind(self.epoch, position)
                 self.source.bookmarks.resume_from(position.get("bookmark"))
                 self._read = position["read"]
                 pace.reset(self.epoch, self._share(), self._read)
                 return self.source.resume(self.epoch, position["read"], position["source"])
-            if self._read == 0 and (self._state.is_tracked or self._state.position is not None):
+            if self._read == 0 and (self._state.is_tracked or self._state.replay.position is not None):
                 self.source.start.record(self.epoch, self.source.is_open(self.epoch))
             return self.source.draw(self.epoch)
 
     def _resume(self, batches: Iterator[Any]) -> Any:
         """Restore the worker state, and return the first batch after the checkpoint."""
         try:
-            script_loops.check_counters(self._state.position.get("loops", {}))
+            script_loops.check_counters(self._state.replay.position.get("loops", {}))
         except PacelineError as error:
-            if not self._state.is_joining:
+            if not self._state.replay.is_joining:
                 raise
             notice(str(error))  # an error would end the run for the other workers too
-        ahead = self._state.position["ahead"]
+        ahead = self._state.replay.position["ahead"]
         if ahead is None:
             self._state.restore()
             return self._next(batches)
@@ -323,7 +324,7 @@ class EpochIterator:
         When reading ahead, `ahead` is the random state from before the current batch was drawn.
         """
         worker_state = self._state
-        worker_state.flush_if_final()
+        worker_state.checkpointer.flush_if_final()
         state = None
         keep_step_start: Callable[[], None] = keep_nothing
         # An unfinished step is repeated after a resume or a failure, so the state must not have counted its batches.
@@ -332,10 +333,16 @@ class EpochIterator:
                 self._report(self.epoch, self._read)
             if self._carried_at != self._in_flight.steps:
                 drawn = self._read + (ahead is not None)
-                keep_step_start = worker_state.copy_step_start(lambda: self._position(ahead), self.source, drawn)
-                state = worker_state.snapshot(self._position(ahead)) if worker_state.is_due else None
+                keep_step_start = worker_state.checkpointer.copy_step_start(
+                    lambda: self._position(ahead), self.source, drawn
+                )
+                state = (
+                    worker_state.checkpointer.snapshot(self._position(ahead))
+                    if worker_state.checkpointer.is_due
+                    else None
+                )
         if self._reads_ahead:
-            self._lookahead_rng = worker_state.rng_states()
+            self._lookahead_rng = rng_state.states() if worker_state.saves else {}
         with self._meter.loading():
             batch = next(batches, NOTHING)
             if batch is NOTHING:
@@ -345,7 +352,7 @@ class EpochIterator:
             return batch
         keep_step_start()
         if state is not None:
-            worker_state.submit(state)
+            worker_state.checkpointer.submit(state)
         return batch
 
     def _position(self, ahead: rng_state.States | None) -> dict[str, Any]:
@@ -376,7 +383,7 @@ class EpochIterator:
     def skip_completed_epoch(self) -> bool:
         """Skip the next epoch and return True if the run has completed it."""
         self._entry.before_pass(self.epoch + 1)
-        if not self._state.is_replaying or self.epoch + 1 >= self._state.position["epoch"]:
+        if not self._state.is_replaying or self.epoch + 1 >= self._state.replay.position["epoch"]:
             return False
         self._begin()
         return True

@@ -41,25 +41,25 @@ class RunEntry:
 
     def before_pass(self, epoch: int) -> None:
         """Update the target if this pass may be the one to enter."""
-        if self._state.is_joining and self._state.position["epoch"] <= epoch:
-            self._state.aim_at(self._state.reports.fetch(epoch))
+        if self._state.replay.is_joining and self._state.replay.position["epoch"] <= epoch:
+            self._state.replay.aim_at(self._state.reports.fetch(epoch))
 
     def before_epoch(self, epoch: int) -> None:
         """Like `before_pass`, but for `worker.epochs`: move the target past an epoch that would yield no batch."""
         state = self._state
         self._catch_up_after_rejoin(epoch)
         was_away, self._was_away = self._was_away and not state.is_replaying, False
-        if not (was_away or (state.is_joining and state.position["epoch"] <= epoch)):
+        if not (was_away or (state.replay.is_joining and state.replay.position["epoch"] <= epoch)):
             return
         run = state.reports.fetch(None if was_away else epoch)
         if was_away and run.epoch < epoch:
             return
-        state.aim_at(run)
-        reported = state.position["epoch"]
+        state.replay.aim_at(run)
+        reported = state.replay.position["epoch"]
         if reported < epoch:
             pace.reset(reported, self._share())
             state.restore()
-            state.schedules.finish_epoch(reported)
+            state.components.schedules.finish_epoch(reported)
             notice(
                 f"no worker is known to have completed the code after the last batch of epoch {reported}, and it is "
                 "not repeated. Schedulers that need no metric were advanced"
@@ -67,11 +67,11 @@ class RunEntry:
         elif reported == epoch and run.report is not None and run.report.read == BEFORE_EPOCH:
             state.restore()
         elif reported == epoch and not self._has_batch(epoch, run):
-            state.position["epoch"] += 1
+            state.replay.position["epoch"] += 1
 
     def _has_batch(self, epoch: int, run: m.RunProgress) -> bool:
         """Reserve a batch of the epoch, or wait for the epoch's end and return False."""
-        position = self._state.position
+        position = self._state.replay.position
         if isinstance(self._source, DispatchedSource):
             has_batch = run.epoch < epoch  # every worker gets one when the epoch opens
         else:

@@ -18,9 +18,10 @@ from paceline.train.library_loop import RunLoop
 from paceline.train.lockstep.steps import Lockstep
 from paceline.train.lockstep.training_loader import ShardedLoader
 from paceline.train.resume import script_loops
+from paceline.train.resume.checkpointer import keep_nothing
+from paceline.train.resume.components import Stateful
 from paceline.train.resume.epoch_history import MAX_EPOCHS, EpochHistory, Record
 from paceline.train.resume.step_loops import NO_LOADER
-from paceline.train.resume.worker_state import Stateful, keep_nothing
 
 VOTE_S = 5.0
 """During local steps, the workers ask each other about this often whether a checkpoint is due."""
@@ -77,7 +78,7 @@ class LoopCheckpoints:
         """Is closed when a resumed script has reached the saved position."""
 
     def _saved_position(self) -> dict[str, Any]:
-        saved: dict[str, Any] = self._state.position.get("library", {})
+        saved: dict[str, Any] = self._state.replay.position.get("library", {})
         if not saved:
             raise ScriptError("This run was saved by a plain training loop", "resume it with the same script")
         if saved["world"] != self._lockstep.world and not saved.get("sizes", [0, None])[1]:
@@ -110,7 +111,7 @@ class LoopCheckpoints:
 
     def _replay_scores(self) -> None:
         """Set the script's counters and best scores to those of the epoch that has just been skipped."""
-        variables = self._state.variables
+        variables = self._state.components.variables
         # A train function may tell a replayed epoch by its empty totals. A command would divide by them.
         record = self._history.for_replay(
             self.epoch, variables.first_scores, with_totals=bool(self._lockstep.worker.job.command)
@@ -120,18 +121,18 @@ class LoopCheckpoints:
 
     def _record_scores(self, records: dict[int, Record], epoch: int) -> None:
         if self.loader is not None and self._lockstep.is_prepared and epoch < MAX_EPOCHS:
-            records[epoch] = self._state.variables.scores()
+            records[epoch] = self._state.components.variables.scores()
 
     def keep(self, name: str, thing: Any) -> None:
         """Add an object of the library to the checkpoints, if the run saves or restores any."""
         if self._saves or self.saved is not None:
-            with self._state.needed_by_checkpoints():
-                self._state.keep(name, thing)
+            with self._state.checkpointer.refusing_on_error():
+                self._state.components.keep(name, thing)
 
     def watch_variables(self) -> None:
         """Record the initial values of the script's variables, if the run saves or restores them."""
         if self._lockstep.is_prepared and (self._saves or self.saved is not None):
-            variables = self._state.variables
+            variables = self._state.components.variables
             variables.roots = {"library": self._library.script_objects()}
             variables.libraries.hooks = self._library.load_hooks()
             variables.libraries.callbacks = self._library.unsaved_callbacks()
@@ -165,23 +166,24 @@ class LoopCheckpoints:
             keep_step_start: Callable[[], None] = keep_nothing
             if is_first_batch and self._keeps_step_starts():
                 read_position = functools.partial(self._position, loader, position)
-                keep_step_start = self._state.copy_step_start(read_position, loader, position["drawn"])
+                keep_step_start = self._state.checkpointer.copy_step_start(read_position, loader, position["drawn"])
             is_due = is_first_batch and self._is_due()
-            state = self._state.snapshot(self._position(loader, position)) if is_due else None
+            state = self._state.checkpointer.snapshot(self._position(loader, position)) if is_due else None
             if not self._is_checked and self._lockstep.steps:
                 self._is_checked = True
-                self._state.snapshot(self._position(loader, position))  # raises now if a later checkpoint would fail
+                # This raises now if a later checkpoint would fail.
+                self._state.checkpointer.snapshot(self._position(loader, position))
             position |= {"last": rng_state.states(), "drawn": position["drawn"] + 1}
             if (batch := next(batches, NOTHING)) is NOTHING:
                 self._record_scores(self._history.ends, position["epoch"])
                 return
             keep_step_start()
             if state is not None:
-                self._state.submit(state)
+                self._state.checkpointer.submit(state)
             self._count_postponed(is_due)
             yield batch
             if saved is not None and saved["drawn"]:
-                self._state.variables.warn_reset_counters(saved["drawn"])
+                self._state.components.variables.warn_reset_counters(saved["drawn"])
 
     # Saving -----------------------------------------------------------------------------------------------------------
 
@@ -206,10 +208,10 @@ class LoopCheckpoints:
         return all(ready) and all(lockstep.gather("checkpoint", self._is_ready()).values())
 
     def _is_ready(self) -> bool:
-        return self._state.is_due and self._lockstep.is_between_steps
+        return self._state.checkpointer.is_due and self._lockstep.is_between_steps
 
     def _count_postponed(self, was_taken: bool) -> None:
-        is_waiting = not was_taken and self._state.is_due and not self._lockstep.worker.steps_locally
+        is_waiting = not was_taken and self._state.checkpointer.is_due and not self._lockstep.worker.steps_locally
         self._postponed = self._postponed + 1 if is_waiting else 0
         if self._postponed == MAX_POSTPONED:
             notice(POSTPONED)
@@ -282,7 +284,7 @@ class LoopCheckpoints:
         is_comparable = loader.sizes[0] is not None or (saved["world"] == self._lockstep.world and saved["digest"])
         if saved["drawn"] and is_comparable and loader.digest != saved["digest"]:
             raise DataError(f"The order of examples in epoch {saved['epoch']} differs from the saved run's", SAME_DATA)
-        script_loops.check_counters(self._state.position["loops"])
+        script_loops.check_counters(self._state.replay.position["loops"])
         self._lockstep.load_state_dict(saved["lockstep"])
         self._library.load_state_dict(saved["state"])
         self._state.restore()

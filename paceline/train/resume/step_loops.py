@@ -80,16 +80,16 @@ class StepLoops:
         try:
             if self.loader is None:
                 state.begin_pass()
-                state.check_serializable()
+                state.checkpointer.check_serializable()
             if self.is_late:
                 self.is_late = False
-                state.aim_at(state.reports.fetch(0))
+                state.replay.aim_at(state.reports.fetch(0))
             index = self._first_index(key, steps)
             while index < len(steps) and not is_stopped():
                 self._current, self._has_stepped = (key, index), False
                 if self.loader is None:
                     self._save_or_restore()
-                was_joining = state.is_joining
+                was_joining = state.replay.is_joining
                 yield steps[index]
                 if was_joining:  # the run moved on until this worker drew its first batch
                     index = max(index, self._saved_index(key) or 0)
@@ -103,26 +103,28 @@ class StepLoops:
     def _save_or_restore(self) -> None:
         if self._state.is_replaying:
             self._state.restore()
-            self._iterations = self._state.position["read"]
+            self._iterations = self._state.replay.position["read"]
         if self._is_between_steps:
             self._on_save_point()
-            keep_step_start = self._state.copy_step_start(lambda: NO_LOADER | self.position(), loader=(), drawn=0)
+            keep_step_start = self._state.checkpointer.copy_step_start(
+                lambda: NO_LOADER | self.position(), loader=(), drawn=0
+            )
             keep_step_start()
-        if self._is_between_steps and self._state.is_due:
-            self._state.submit(self._state.snapshot(NO_LOADER | self.position()))
+        if self._is_between_steps and self._state.checkpointer.is_due:
+            self._state.checkpointer.submit(self._state.checkpointer.snapshot(NO_LOADER | self.position()))
         if self._is_between_steps and self._state.needs_step_report() and self._state.can_report:
             self._state.reports.send(NO_LOADER | self.position() | {"read": self._iterations})
         self._iterations, self._is_between_steps = self._iterations + 1, False
 
     def _saved_index(self, key: str) -> int | None:
         """Return a loop's index at the position where this worker enters the run, if that loop was running."""
-        position = self._state.position or {}
+        position = self._state.replay.position or {}
         saved_key, index = position.get("steps", {}).get("current") or (None, 0)
         return int(index + position.get("behind", 0)) if saved_key == key else None
 
     def _first_index(self, key: str, steps: range) -> int:
         """Return where a loop starts, and skip the epochs that it completed before the checkpoint."""
-        position, is_replaying = self._state.position or {}, self._state.is_replaying
+        position, is_replaying = self._state.replay.position or {}, self._state.is_replaying
         saved = position.get("steps", {"current": None, "ended": {}})
         if (index := self._saved_index(key)) is not None:
             self._skip_through(math.inf)
@@ -133,7 +135,7 @@ class StepLoops:
         if saved["current"] is not None or key in saved["ended"]:
             self._skip_through(saved["ended"].get(key, -1))
             return len(steps)
-        if self._state.is_joining:  # no worker has reported a step of this loop
+        if self._state.replay.is_joining:  # no worker has reported a step of this loop
             self._skip_through(math.inf)
             return self._saved_index(key) or 0
         counter = next(reversed(position.get("loops", {}).values()), None)  # the first run may have used range()

@@ -51,7 +51,8 @@ class SharedRecorder(Recorder):
         if self._worker is None:
             self._worker = worker = join_program()
             worker.args.pop(KEY, None)
-            worker._context.state.is_optional = True  # As under `run`, a program that cannot save trains on.
+            # As under `run`, a program that cannot save trains on.
+            worker._context.state.checkpointer.is_optional = True
             logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
             before_outside_effect(self._end_if_unwinding)
             surround(worker, "prepare", self._prepare)
@@ -125,7 +126,7 @@ class SharedRecorder(Recorder):
             own.description = describe_machine(split.mesh.device)
         is_last = self.step >= self._plan.last_step or self._worker.stopped
         if is_last:
-            self._worker._context.state.wait_for_write()
+            self._worker._context.state.checkpointer.wait_for_write()
         try:
             record.machines = split.mesh.all_gather("the check's records", own, MachineRecord)
             if split.mesh.is_leader:
@@ -146,7 +147,8 @@ class SharedRecorder(Recorder):
 
         mesh = self._split.mesh
         folder = Path(self._plan.run_folder)
-        if refusal := self._worker._context.state.refusal:  # The server announces that only of automatic checkpoints.
+        refusal = self._worker._context.state.checkpointer.refusal
+        if refusal:  # The server announces that only of automatic checkpoints.
             notice(f"this run saves no checkpoints: {refusal}")
         elif mesh.is_leader and any(self._worker.job.saves) and not self._plan.done_steps:
             until_s = time.monotonic() + CHECKPOINT_S
