@@ -41,7 +41,8 @@ from paceline.train.data.batch_size import batch_size_of, resized
 from paceline.train.data.batch_sources import WHOLE, BatchSource
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.data.dispatched_source import DispatchedSource
-from paceline.train.data.loader import EpochIterator, PreparedLoader, unwrap_loader, wrap_loader
+from paceline.train.data.loader import EpochIterator
+from paceline.train.data.prepared_loader import PreparedLoader, unwrap_loader, wrap_loader
 from paceline.train.data.script_collectives import ScriptCollectives
 from paceline.train.data.source_choice import make_source, reject_undivided
 from paceline.train.data.strided_sources import EndlessSource, StridedSource
