@@ -19,7 +19,8 @@ from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.process.setup import warm_up_optimizers
 from paceline.runtime.process.spec import ProcessSpec, needs_torch_at_start
 from paceline.runtime.script.loading import load
-from paceline.runtime.server.server import Server, import_shard_driver
+from paceline.runtime.server.server import Server
+from paceline.runtime.server.shard_host import import_shard_driver
 
 
 def run_server(
@@ -43,7 +44,7 @@ def run_server(
     )
     server.report_training_to(on_training)
     if spec.host:
-        server.interface = namespaces.TrafficCounter()
+        server.load_log.interface = namespaces.TrafficCounter()
     if interrupts is not None:
         interrupts.on_first, interrupts.on_suspend = server.interrupt, server.suspend
         interrupts.request_checkpoint = server.request_checkpoint
