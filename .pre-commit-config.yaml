@@ -8,6 +8,11 @@ repos:
         entry: .venv/bin/ruff check --fix --force-exclude
         language: system
         types: [python]
+      - id: private-imports
+        name: no private imports
+        entry: .venv/bin/ruff check --preview --select PLC2701 --force-exclude
+        language: system
+        files: ^paceline/.*\.py$
       - id: ruff-format
         name: ruff format
         entry: .venv/bin/ruff format --force-exclude

@@ -63,7 +63,7 @@ def test_measurements_reach_both_tables(tmp_path: Path) -> None:
     assert [row["passed"] for row in rows] == [None, True, False, None, False, True]
     report.store("paced", rows, results=tmp_path)
     assert "4,4`" in report.stored_section("paced", tmp_path)
-    assert "| `deep` | 4 s | **2.00×** (one run) | **1.50×** (one run) |" in summaries.table("gpu_pace", tmp_path)
+    assert "| `deep` | 4 s | – | **2.00×** (one run) | **1.50×** (one run) |" in summaries.table("gpu_pace", tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import runpy
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,8 @@ import torch
 from paceline import torch_private
 from paceline.errors import VersionError
 from paceline.train.patches import table
+
+ROOT = Path(__file__).parents[1]
 
 UNCHECKED = {
     *("_C", "_dynamo"),  # Importing the compiler takes a second. `table.py` requires its patch's target.
@@ -56,3 +60,18 @@ def test_a_missing_function_or_class_warns_at_first_and_raises_at_its_use(
     with pytest.raises(VersionError, match="_DropoutNd"):
         isinstance(torch.nn.Dropout(), home["DropoutBase"])
     assert home["version_of"](torch.zeros(1).add_(1)) == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "rule"),
+    [
+        ("def version(tensor):\n    return tensor._version\n", "SLF001"),
+        ("import torch\n\nguard = torch._C.DisableTorchFunction\n", "TID251"),
+        ("from torch.utils._pytree import tree_map\n\ntree_map(abs, [])\n", "PLC2701"),
+    ],
+)
+def test_lint_refuses_a_private_name_elsewhere(source: str, rule: str) -> None:
+    preview = ["--preview", "--select", rule] if rule == "PLC2701" else []  # as in the Makefile
+    command = [sys.executable, "-m", "ruff", "check", *preview, "--output-format", "json", "--stdin-filename"]
+    found = subprocess.run([*command, "paceline/model/new.py"], input=source, text=True, capture_output=True, cwd=ROOT)
+    assert f'"code": "{rule}"' in found.stdout

@@ -39,7 +39,7 @@ class DeferredTensor(Tensor):
                 return func(*args, **(kwargs or {}))
         read_args, kwargs = tree_map_only(cls, cls._values_now, (args, kwargs or {}))
         if func is Tensor.data_ptr:  # The caller expects the address to last as long as this tensor.
-            args[0]._latest = lambda: read_args[0]
+            args[0]._latest = lambda: read_args[0]  # noqa: SLF001
         return func(*read_args, **kwargs)
 
     def _values_now(self) -> Tensor:
@@ -63,13 +63,13 @@ def deferred(shape: Sequence[int], dtype: torch.dtype, read: Callable[[], Tensor
     else:
         untouched = torch.empty(tuple(shape), dtype=dtype, device="cpu")
     tensor = untouched.as_subclass(DeferredTensor)
-    tensor._source, tensor._read, tensor._latest = name, read, lambda: None
+    tensor._source, tensor._read, tensor._latest = name, read, lambda: None  # noqa: SLF001
     return tensor
 
 
 def name_of(value: object) -> str:
     """Return the name that a deferred tensor was given, or "" for any other value."""
-    return value._source if isinstance(value, DeferredTensor) else ""
+    return value._source if isinstance(value, DeferredTensor) else ""  # noqa: SLF001
 
 
 def address_of(tensor: Tensor) -> int:

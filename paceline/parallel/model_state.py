@@ -97,9 +97,9 @@ class ModelState:
         if self._is_scripted or self.changed_values() or not self._has_same_entries():
             return ModelState(self._model, self._functions)
         state = copy.copy(self)
-        state._copies = {}
-        state._comparison = None
-        state._global_setters = global_generator_setters()
+        state._copies = {}  # noqa: SLF001
+        state._comparison = None  # noqa: SLF001
+        state._global_setters = global_generator_setters()  # noqa: SLF001
         return state
 
     @functools.cached_property

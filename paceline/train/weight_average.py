@@ -146,9 +146,9 @@ class SavedAverage:
         if self._average.is_applied:
             what = "a checkpoint is due inside `with average.applied():`, where the model has the averaged weights"
             raise SaveError(what, "in that block, iterate a loader that was not given to prepare()")
-        weights = self._average._saved_weights()
+        weights = self._average._saved_weights()  # noqa: SLF001
         return None if weights is None else {"count": self._average.count, "weights": weights}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._average.count = state["count"]
-        self._average._load(state["weights"])
+        self._average._load(state["weights"])  # noqa: SLF001

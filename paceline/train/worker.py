@@ -51,7 +51,7 @@ class _Identity:
     def __get__(self, worker: Worker | None, owner: type | None = None) -> Any:
         if worker is None:
             return self
-        worker._context.expects_same_data = False
+        worker._context.expects_same_data = False  # noqa: SLF001
         return vars(worker)[self._name]
 
     def __set__(self, worker: Worker, value: int) -> None:

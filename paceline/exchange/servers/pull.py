@@ -26,6 +26,14 @@ from paceline.model.replica.cpu import Replica
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Command
 from paceline.protocol.worker.servers import ReceiveWeights, ServerProtocol, Upload
+from paceline.torch_private import (
+    forward_hooks,
+    forward_pre_hooks,
+    own_parameters,
+    set_forward_hooks,
+    set_forward_pre_hooks,
+    set_own_parameters,
+)
 
 
 class AwaitedParameters(dict[str, "nn.Parameter | None"]):
@@ -134,16 +142,17 @@ class Puller:
                 continue
             chunks = set().union(*(chunks_by_tensor[tensor] for tensor in tensors))
             before_module = functools.partial(self._before_module, chunks, tensors, uncalled_tensors)
-            module._forward_pre_hooks = Hooks(module._forward_pre_hooks)
+            set_forward_pre_hooks(module, Hooks(forward_pre_hooks(module)))
             module.register_forward_pre_hook(WaitHook(before_module))
-            module._parameters = AwaitedParameters(module._parameters, functools.partial(self.wait_for, chunks))
+            wait = functools.partial(self.wait_for, chunks)
+            set_own_parameters(module, AwaitedParameters(own_parameters(module), wait))
 
         def before_root() -> None:
             self.wait_for(buffer_chunks.union(*(chunks_by_tensor[tensor] for tensor in uncalled_tensors)))
 
         for root in roots:
             root.register_forward_pre_hook(WaitHook(before_root), prepend=True)
-            root._forward_hooks = Hooks(root._forward_hooks)
+            set_forward_hooks(root, Hooks(forward_hooks(root)))
             root.register_forward_hook(WaitHook(self.finish))
 
     def _before_module(self, chunks: set[int], tensors: set[int], uncalled_tensors: set[int]) -> None:

@@ -95,7 +95,7 @@ class DpSgd:
 
     def _record(self, loader: Any) -> None:
         """Follow the indices of a loader without Poisson sampling, which may repeat an example in a batch."""
-        loader = loader._loader if isinstance(loader, LoaderView) else loader
+        loader = loader._loader if isinstance(loader, LoaderView) else loader  # noqa: SLF001
         if not isinstance(loader, DataLoader) or isinstance(batches := loader.batch_sampler, SecretSampler):
             return
         # Opacus reads the length of a BatchSampler only if that keeps its class.

@@ -33,7 +33,7 @@ class BufferedRound(TrainingRound):
         self._method = cast(FedBuff, context.settings.method)
         self.pending = previous.pending if previous else {}
         self.busy: dict[str, Origin] = previous.busy if previous else {}
-        self._arrived: dict[str, tuple[np.ndarray, Metrics, Tensors]] = previous._arrived if previous else {}
+        self._arrived: dict[str, tuple[np.ndarray, Metrics, Tensors]] = previous._arrived if previous else {}  # noqa: SLF001
         self._applied: dict[str, Origin] = {}
         self._untried: list[str] = []
 

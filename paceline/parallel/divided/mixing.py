@@ -98,7 +98,7 @@ class RowTracker(kernels.OperatorMode):
         self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
         self.children: list[nn.Module] = []
         self._rows, self._reference = rows, reference
-        self._larger_rows: int = reference._rows if reference else rows
+        self._larger_rows: int = reference._rows if reference else rows  # noqa: SLF001
         self._shapes: dict[Hashable, _Shapes] = {}
         self._counts = Counter[Hashable]()
         self._levels = WeakIdKeyDictionary()
@@ -219,7 +219,7 @@ class RowTracker(kernels.OperatorMode):
         written = written_tensors(func, args, kwargs)
         varying = [self._varying_dims(each, written) for each in inputs]
         own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs), varying)
-        larger = self._reference._shapes.get((key, self._counts[key])) if self._reference else None
+        larger = self._reference._shapes.get((key, self._counts[key])) if self._reference else None  # noqa: SLF001
         if larger is not None and tuple(map(len, larger)) != tuple(map(len, own)):
             larger = None
         if len(self._stack) == 1:

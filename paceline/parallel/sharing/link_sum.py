@@ -28,6 +28,7 @@ from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.link_meter import LinkMeter
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.trials import read_clock
+from paceline.torch_private import foreach_add, foreach_add_, post_accumulate_grad_hooks
 
 WHOLE = 0
 """The coder numbers the slices of a term. Two machines send each term as a single slice, which has this number."""
@@ -295,7 +296,7 @@ class LinkSum(GradientSum):
                 own = [terms[index] for index in common]
                 theirs = [bucket.pop(index).view_as(terms[index]) for index in common]
                 # This rank's terms stay as they are, because the peer may still replace its own.
-                sums.update(zip(common, torch._foreach_add(own, theirs), strict=True))
+                sums.update(zip(common, foreach_add(own, theirs), strict=True))
             # Only the peer has a term for the remaining leaves. Unpacked tensors are views of their message.
             for index, term in bucket.items():
                 sums[index] = term.clone()
@@ -316,7 +317,7 @@ class LinkSum(GradientSum):
                 slices = self._receive_slices(rank, passes)
             common = [index for index in slices if index in sums]
             if common:
-                torch._foreach_add_([sums[index] for index in common], [slices[index] for index in common])
+                foreach_add_([sums[index] for index in common], [slices[index] for index in common])
             sums = slices | sums  # The first slice of a leaf starts its sum, and later ones are added to it in place.
 
         for index, summed_slice in sums.items():
@@ -366,9 +367,9 @@ def _after_accumulation(leaves: Iterable[Tensor], on_gradient: Callable[[Tensor]
     hook = own_hook(on_gradient)
     tables: list[Any] = []
     for leaf in leaves:
-        if leaf._post_accumulate_grad_hooks is None:  # The first registration creates the table that autograd reads.
+        if post_accumulate_grad_hooks(leaf) is None:  # The first registration creates the table that autograd reads.
             leaf.register_post_accumulate_grad_hook(hook).remove()
-        tables.append(leaf._post_accumulate_grad_hooks)
+        tables.append(post_accumulate_grad_hooks(leaf))
     for table in tables:
         table[hook] = hook
     try:

@@ -38,7 +38,7 @@ class Recorder:
 
     @runs_script
     def __call__(self, train: TrainFunction, worker: Worker) -> None:
-        self._worker, self._context, self._stepper = worker, worker._context, worker._stepper
+        self._worker, self._context, self._stepper = worker, worker._context, worker._stepper  # noqa: SLF001
         self._trace = Trace(self._folder, worker.rank)
         self._with_gradients &= worker.rank == 1
         vars(worker).update(prepare=self._prepare, all_gather=self._all_gather, apply_batch_size=self._apply_batch_size)
@@ -105,7 +105,7 @@ class Recorder:
         if self._probe.tables and not is_plain:
             call.obstacle = "plain PyTorch cannot clip, scale, accumulate or alternate the gradients of sparse tables"
         if self._with_gradients:
-            self._gradients[-1]["rows"] = {name: to_plain(t._gradients) for name, t in self._probe.tables.items()}
+            self._gradients[-1]["rows"] = {name: to_plain(t._gradients) for name, t in self._probe.tables.items()}  # noqa: SLF001
         # The script's hooks may edit weights.
         step_post_hooks(optimizer).move_to_end(self._hooks[optimizer_index].id)
         self._version = self._worker.version

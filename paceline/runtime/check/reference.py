@@ -214,7 +214,7 @@ class Reference:
         step()
         for name, table in probe.tables.items():
             table.scale_gradients(self._own_share)
-            table._gradients += [(ids, rows * self._peer_share) for ids, rows in self._of_peer["rows"].get(name, ())]
+            table._gradients += [(ids, rows * self._peer_share) for ids, rows in self._of_peer["rows"].get(name, ())]  # noqa: SLF001
             if table.has_gradients:
                 table.update(self.version + 1)
         found, tolerance = self._trace.weights(self.version + 1), HALF_TOLERANCE if self._is_half else self.tolerance

@@ -207,7 +207,7 @@ def _merged(flags: Namespace, path: str | None) -> Namespace:
     was_disabled = logger.disabled
     logger.disabled = True
     try:
-        return launch._validate_launch_command(args)[0]
+        return launch._validate_launch_command(args)[0]  # noqa: SLF001
     finally:
         logger.disabled = was_disabled
 

@@ -47,7 +47,7 @@ def begin(
     worker = session.worker
     assert isinstance(worker, Joined)
     lifetime = _ScriptLifetime(session, joined, then, on_exit_error, is_harmless)
-    worker._leave = lifetime.leave
+    worker._leave = lifetime.leave  # noqa: SLF001
     try:
         session.begin(in_script=True)
     except BaseException:

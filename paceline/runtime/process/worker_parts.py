@@ -32,7 +32,7 @@ class WorkerParts:
 
     def save_own_weights(self, worker: Worker, path: Path) -> str:
         """Write what this process holds without any other's help. Describe it, or return "" if it is of no use."""
-        worker._write_weights(path)
+        worker._write_weights(path)  # noqa: SLF001
         return "the weights"
 
     def explain_memory(self, error: BaseException, job: Job, step: int) -> PacelineError | None:

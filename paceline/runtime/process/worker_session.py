@@ -168,7 +168,7 @@ class Session:
 
         self.worker.on_prepared = prepared
         if self._expects_same_data:
-            self.worker._expect_same_data()
+            self.worker._expect_same_data()  # noqa: SLF001
 
     def finish(self, early: bool = False, is_interrupted: bool = False) -> None:
         """Leave the run; the last worker saves the final weights. After an `early` exit, others train on.

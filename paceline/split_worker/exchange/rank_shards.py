@@ -38,6 +38,7 @@ from paceline.parallel.region import Region
 from paceline.parallel.shards import ParameterShard, TensorShard, local_gradients, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
 from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
+from paceline.torch_private import DisableTorchFunctionSubclass, own_buffers, version_of
 
 # Each step reads these for every tensor, and `map` with an `attrgetter` does so without a Python call.
 _flags_of = attrgetter("parameter.dtype", "parameter.requires_grad")
@@ -155,11 +156,11 @@ class RankShards:
         self._follow_flags()
         self._follow_writes()
         for buffer, (parent, attribute) in zip(self.split.buffers, self._buffer_owners, strict=True):
-            parent._buffers[attribute] = self._local(buffer)
+            own_buffers(parent)[attribute] = self._local(buffer)
 
     def _follow_flags(self) -> None:
         """Copy each parameter's `requires_grad`. Raises ModelError if one has another dtype."""
-        with torch._C.DisableTorchFunctionSubclass():  # A quantized weight would run Python for each attribute.
+        with DisableTorchFunctionSubclass():  # A quantized weight would run Python for each attribute.
             flags = list(map(_flags_of, self.split.shards))
         if flags == self._flags:
             return
@@ -215,7 +216,7 @@ class RankShards:
         """Return each parameter's stamp: its address and then its write counters, or `()` if this rank lacks it."""
         shards = self.split.shards
         stamps: list[dirty_tracking.WriteStamp] = []
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             for index in indices:
                 if shards[index].regions[self.mesh.rank] is None:
                     stamps.append(())
@@ -224,7 +225,8 @@ class RankShards:
                 whole = shards[index].parameter
                 local = whole if type(whole) is nn.Parameter else to_local(whole)
                 alias = self._aliases[index]
-                stamps.append((local.data_ptr(), local._version, whole._version, alias.values._version, alias.writes))
+                stamp = local.data_ptr(), version_of(local), version_of(whole), version_of(alias.values), alias.writes
+                stamps.append(stamp)
         return stamps
 
     def write_stamps(self) -> list[dirty_tracking.WriteStamp]:

@@ -40,7 +40,7 @@ class SplitReplay(Replay):
 
     def _from_latest_checkpoint(self, names: set[str]) -> dict[str, Any]:
         def read() -> bytes:
-            return EncodedState(Replay._from_latest_checkpoint(self, names), "state").to_bytes()
+            return EncodedState(Replay._from_latest_checkpoint(self, names), "state").to_bytes()  # noqa: SLF001
 
         encoded = self._lead(read, bytes, "entering the run")  # A follower may have no access to the run folder.
         return dict(state_dicts.from_bytes(encoded, self._device))

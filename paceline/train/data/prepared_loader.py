@@ -98,4 +98,4 @@ def wrap_loader(epochs: EpochIterator, original: Any = None) -> PreparedLoader:
 
 def unwrap_loader(thing: Any) -> Any:
     """Return the script's loader inside a prepared one, and any other object as it is."""
-    return thing._original if issubclass(type(thing), PreparedLoader) else thing
+    return thing._original if issubclass(type(thing), PreparedLoader) else thing  # noqa: SLF001

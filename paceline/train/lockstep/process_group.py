@@ -184,7 +184,7 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
     def to_object(tensor: Tensor, size: Any, used: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
             return unpickle(tensor, size, used)
-        return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), lambda: group._peers.worker.device)
+        return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), lambda: group._peers.worker.device)  # noqa: SLF001
 
     return _replaced(distributed_c10d, {PICKLE_FUNCTION: to_tensor, UNPICKLE_FUNCTION: to_object})
 

@@ -52,7 +52,7 @@ class PreparedOptimizer(torch.optim.Optimizer):
     @staticmethod
     def unwrap(thing: Any) -> Any:
         """Return the user's optimizer inside a prepared one, and any other object as it is."""
-        return thing._inner if isinstance(thing, PreparedOptimizer) else thing
+        return thing._inner if isinstance(thing, PreparedOptimizer) else thing  # noqa: SLF001
 
     def attach(
         self,
@@ -228,7 +228,7 @@ class PreparedScheduler:
     @staticmethod
     def unwrap(thing: Any) -> Any:
         """Return the user's scheduler inside a prepared one, and any other object as it is."""
-        return thing._inner if isinstance(thing, PreparedScheduler) else thing
+        return thing._inner if isinstance(thing, PreparedScheduler) else thing  # noqa: SLF001
 
     def step(self, *args: Any, **kwargs: Any) -> None:
         if self._is_due():

@@ -22,6 +22,7 @@ from paceline.exchange.client.connection import Client
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
+from paceline.torch_private import mark_stepped
 from paceline.train.resume import object_registry
 from paceline.train.resume.checkpointer import Checkpointer
 from paceline.train.resume.components import Components, Stateful
@@ -137,7 +138,7 @@ class WorkerState:
         """Suppress PyTorch's warning that a scheduler steps before its optimizer, as it does in a replayed epoch."""
         for optimizer in self._optimizers:
             for schedule in object_registry.schedulers(optimizer):
-                schedule.optimizer._opt_called = True
+                mark_stepped(schedule.optimizer)
 
     def restore(self) -> None:
         """End the replay, and load the run's state. Raises ModelError if the script lacks a checkpoint's object."""

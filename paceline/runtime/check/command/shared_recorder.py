@@ -52,7 +52,7 @@ class SharedRecorder(Recorder):
             self._worker = worker = join_program()
             worker.args.pop(KEY, None)
             # As under `run`, a program that cannot save trains on.
-            worker._context.state.checkpointer.is_optional = True
+            worker._context.state.checkpointer.is_optional = True  # noqa: SLF001
             logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
             before_outside_effect(self._end_if_unwinding)
             surround(worker, "prepare", self._prepare)
@@ -64,7 +64,7 @@ class SharedRecorder(Recorder):
 
     @property
     def _split(self) -> SplitModel:
-        split: SplitModel = self._worker._stepper.split
+        split: SplitModel = self._worker._stepper.split  # noqa: SLF001
         return split
 
     def _end_if_unwinding(self, _effect: str) -> None:
@@ -89,7 +89,7 @@ class SharedRecorder(Recorder):
         return loss
 
     def _add_terms(self, plain: Callable[..., None], total: Any, /, *args: Any, **kwargs: Any) -> None:
-        self._has_own_terms |= bool(total._terms)
+        self._has_own_terms |= bool(total._terms)  # noqa: SLF001
         plain(total, *args, **kwargs)
 
     def _clip(self, plain: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Tensor:
@@ -126,7 +126,7 @@ class SharedRecorder(Recorder):
             own.description = describe_machine(split.mesh.device)
         is_last = self.step >= self._plan.last_step or self._worker.stopped
         if is_last:
-            self._worker._context.state.checkpointer.wait_for_write()
+            self._worker._context.state.checkpointer.wait_for_write()  # noqa: SLF001
         try:
             record.machines = split.mesh.all_gather("the check's records", own, MachineRecord)
             if split.mesh.is_leader:
@@ -147,7 +147,7 @@ class SharedRecorder(Recorder):
 
         mesh = self._split.mesh
         folder = Path(self._plan.run_folder)
-        refusal = self._worker._context.state.checkpointer.refusal
+        refusal = self._worker._context.state.checkpointer.refusal  # noqa: SLF001
         if refusal:  # The server announces that only of automatic checkpoints.
             notice(f"this run saves no checkpoints: {refusal}")
         elif mesh.is_leader and any(self._worker.job.saves) and not self._plan.done_steps:
