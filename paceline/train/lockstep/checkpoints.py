@@ -15,8 +15,8 @@ from paceline.errors import DataError, JobError, SaveError, ScriptError
 from paceline.log import notice
 from paceline.train import rng_state
 from paceline.train.library_loop import RunLoop
+from paceline.train.lockstep.resumable_loader import ShardedLoader
 from paceline.train.lockstep.steps import Lockstep
-from paceline.train.lockstep.training_loader import ShardedLoader
 from paceline.train.resume import script_loops
 from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.components import Stateful

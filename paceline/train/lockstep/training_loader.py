@@ -1,10 +1,11 @@
 """Split a library's training loader so that every worker gets the same number of batches and every example counts once.
 
-Trainer, accelerate and Lightning count their own steps, so all workers must make the same steps. Their integrations
-wrap the loader that one process would read in a `ShardedLoader`. Every worker computes the same order of examples, cuts
-it into *global batches*, and takes its own part of each. Here, `world` is the number of workers that divide the data.
-Machines that form one worker count as one, and all read every batch.
+Trainer, accelerate and Lightning count their own steps, so all workers must make the same steps. Every worker computes
+the same order of examples, cuts it into *global batches*, and takes its own part of each. `ShardReader` does that for
+one epoch at a time. The libraries get its subclass `ShardedLoader` from `resumable_loader.py`, which adds resuming.
 
+- `world` is the number of workers that divide the data, and `rank` is this one's index. Machines that form one worker
+  count as one, and all read every batch.
 - A *listed* loader has a sampler whose indices can be listed, so a worker loads only its own examples. Any other
   loader is a *stream*: every worker reads all batches, and keeps one of every `world`.
 - A *filler* is a copy of worker 0's batch that has no weight. A worker gets one if the last global batch has nothing
@@ -17,7 +18,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -72,8 +73,8 @@ class LoaderWrapper(LoaderView):
         self._lockstep = lockstep
 
 
-class ShardedLoader(LoaderWrapper):
-    """One worker's shard of a training loader. All workers must iterate over theirs together.
+class ShardReader(LoaderWrapper):
+    """Reads one worker's shard of a training loader. All workers must call `_read_epoch` together.
 
     Args:
         loader: The loader that one process would read.
@@ -84,44 +85,37 @@ class ShardedLoader(LoaderWrapper):
     Attributes:
         pending: Describes the batches that were yielded, oldest first. A library may read ahead, so its integration
             removes each entry only when the loop takes up that batch.
-        epoch: The epoch of the latest pass. A peek also takes an epoch's number.
-        open_pass: Starts a pass. `LoopCheckpoints` replaces it, to save and restore the loop between two batches.
-        seed: Seeds the order of the examples. The first pass takes it from the job's seed and the script's.
-        skipped: The number of batches that the next pass leaves out, because a library has resumed from its own files.
+        epoch: The number of the latest pass. Every pass takes the next number and a new order, even a peek.
+        seed: Seeds the order of the examples. `_agree_on_data` sets it, unless a checkpoint has done so.
         digest: A hash of this epoch's order of examples, or of a stream's first batch.
-        bookmarks: A stream's own saved states, from which it can resume without reading the earlier batches.
-        sampler_state: What the script has changed in a listed loader's sampler, for checkpoints.
+        bookmarks: Opens a stream, and keeps the results of its `state_dict()` for checkpoints.
+        sampler_state: Keeps what the script has changed in a listed loader's sampler, for checkpoints.
 
     Raises:
         DataError: The loader's batches cannot be divided among the workers.
     """
 
-    def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool = False, epoch: int = 0) -> None:
+    def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, epoch: int) -> None:
         super().__init__(loader, lockstep)
-        if not split_batches:  # Otherwise the global batch does not depend on the job.
+        if not split_batches:  # The job's settings may replace each worker's batch size, but not a global one.
             loader = lockstep.worker.apply_batch_size(loader)
             self._loader = loader
         world = lockstep.world
         self.pending: deque[BatchInfo] = deque()
-        self.first_epoch = epoch
         self.epoch = epoch - 1
-        self.open_pass: Callable[[ShardedLoader], Iterator[Any]] = ShardedLoader.read
         self.seed: int | None = None
-        self.skipped = 0
         self.digest = ""
         self.bookmarks = LoaderBookmarks(loader, spacing=world)
         self.sampler_state = SamplerState(sampler=None, dataset=None)
-        self._passes = 0
-        """The passes that this object has begun or skipped."""
-        self._first_batch = 0
-        """The index of the batch at which `_indices` or `_stream` starts the current pass."""
+        self._left_unread = 0
+        """The number of batches at the start of this pass that `_indices` or `_stream` leaves out."""
         self._peeks: list[int] = []
-        """The epochs before the latest pass that were peeks."""
-        self._backward_passes = -1
-        """The worker's number of backward passes when the latest pass began, or -1 if there is no such pass."""
-        self._keeps_pending = False
-        """Whether the entries that the latest pass has left in `pending` belong to batches that may still train."""
-        self._is_compared = False
+        """The numbers of the passes before the latest one that were peeks."""
+        self._backwards_before_pass: int | None = None
+        """The worker's count of `backward()` calls when the latest pass began, if there is such a pass."""
+        self._may_train_on_pending = False
+        """Whether the loop may still take up the batches that the latest pass has left in `pending`."""
+        self._has_compared_data = False
         self._example_counts: deque[int | None] = deque()
         """For each batch that has been chosen and not yet yielded: 0 for a filler, and None if it must be counted."""
         self._sampling: Sampling | None = None
@@ -160,40 +154,44 @@ class ShardedLoader(LoaderWrapper):
 
     # Reading a pass ---------------------------------------------------------------------------------------------------
 
-    def __iter__(self) -> Iterator[Any]:
-        self._lockstep.loop.begin_epoch()
-        return self.open_pass(self)
+    def _read_epoch(self, first: int) -> Iterator[Any]:
+        """Begin the next pass, and yield this worker's batches from the index `first` on. Call `_agree_on_data` before.
 
-    def read(self, first: int = 0) -> Iterator[Any]:
-        """Yield the next epoch's batches, from the one of index `first` on. By default, that index is `skipped`."""
-        self._choose_seed()
-        if not self._is_compared:
-            self._is_compared = True
-            self._lockstep.compare_data(self.unsharded)
-        first = first or self.skipped
-        self._begin_pass(first)
+        Only a resumed run has a `first` above 0. The batches before it stay unread, or else are loaded and dropped.
+        """
+        self._begin_pass()
+        can_leave_unread = self._sampling is None or self._can_skip_indices
+        self._left_unread = first if can_leave_unread else 0
         length = self._length_if_known()
-        batches = self._stream() if self._sampling is None else self._loader
+        batches = self._stream() if self._sampling is None else self._loader  # That loader draws from `_indices`.
         loaded = 0
         for batch in batches:
             loaded += 1
             examples = self._take_example_count()
-            number = self._first_batch + loaded  # It counts the epoch's batches from 1.
-            if number <= first:  # This batch could not be left out unread.
+            number = self._left_unread + loaded  # It counts the epoch's batches from 1.
+            if number <= first:
                 continue
-            batch = self._lockstep.loop.align(batch)  # The ranks of one worker, such as machines, need the same batch.
+            batch = self._lockstep.loop.align(batch)  # The machines that form one worker need the same batch.
             info = BatchInfo(
                 examples=count_examples(batch) if examples is None else examples,
                 is_padded=loaded <= CHECKED_BATCHES and has_padding(batch),
                 length=length,
-                epoch=self.epoch - len(self._peeks),
+                epoch=self.epoch - len(self._peeks),  # The user sees only the epochs that have trained.
                 number=number,
             )
             self.pending.append(info)
             yield batch
-        # A loop that reads ahead may train on this pass's last batches after it has opened the next pass. If it has
-        # taken up no batch at all, it has only read the data, and the next pass must forget these entries.
-        self._keeps_pending = len(self.pending) < loaded
+        # A loop that reads ahead may train on this pass's last batches after it has opened the next pass. One that has
+        # taken up none of them, as in `list(loader)`, has only looked at the data.
+        has_taken_up_batch = len(self.pending) < loaded
+        self._may_train_on_pending = has_taken_up_batch
+
+    def _agree_on_data(self) -> None:
+        """Give all workers the same seed, and check that they have the same dataset. Each is done only once."""
+        self._choose_seed()
+        if not self._has_compared_data:
+            self._has_compared_data = True
+            self._lockstep.compare_data(self.unsharded)
 
     def _choose_seed(self) -> None:
         """Set `seed` once. A seed that the script has set changes the order, as it does in one process."""
@@ -202,7 +200,8 @@ class ShardedLoader(LoaderWrapper):
         job_seed = self._lockstep.worker.job.seed
         # The workers may have different seeds, but they need the same order.
         script_seed = self._lockstep.broadcast("the seed", torch.initial_seed() % SCRIPT_SEEDS)
-        self.seed = job_seed if script_seed == job_seed else job_seed + script_seed * SEEDS_PER_JOB
+        has_own_seed = script_seed != job_seed
+        self.seed = job_seed + script_seed * SEEDS_PER_JOB if has_own_seed else job_seed
 
     @property
     def _epoch_seed(self) -> int:
@@ -211,24 +210,30 @@ class ShardedLoader(LoaderWrapper):
         epoch = max(self.epoch, 0)  # `len()` may be called before the first pass.
         return (seed * SEEDS_PER_JOB + epoch) % 2**63
 
-    def _begin_pass(self, first: int) -> None:
-        """Close the record of the previous pass, and advance to the next epoch."""
+    def _begin_pass(self) -> None:
+        """Note whether the previous pass was a peek, forget its leftovers, and advance to the next epoch."""
         self._peeks = self.peeks_so_far()
-        self._backward_passes = self._lockstep.backward_passes
-        self.skipped = 0
+        self._backwards_before_pass = self._lockstep.backward_passes
         self.epoch += 1
-        self._passes += 1
-        # Where the source cannot start at `first`, `read` loads the earlier batches and drops them.
-        can_start_at_first = self._sampling is None or self._can_skip_unread
-        self._first_batch = first if can_start_at_first else 0
         self._example_counts.clear()
-        if not self._keeps_pending:
+        if not self._may_train_on_pending:
             self.pending.clear()
-        self._keeps_pending = False  # It stays so if the script leaves this pass early.
+        self._may_train_on_pending = False  # Only a pass that is read to its end sets it again.
+
+    def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
+        """Return the numbers of the finished passes that were peeks, because no `backward()` has followed their start.
+
+        Args:
+            is_in_pass: Whether the latest pass is still running, so that it may yet train.
+        """
+        is_latest_untrained = self._backwards_before_pass == self._lockstep.backward_passes
+        if is_latest_untrained and not is_in_pass:
+            return [*self._peeks, self.epoch]
+        return self._peeks
 
     @property
-    def _can_skip_unread(self) -> bool:
-        """Whether listed batches can be left out unread. Loader processes need them for their random state."""
+    def _can_skip_indices(self) -> bool:
+        """Whether a listed loader can leave batches unread. Loader processes need them all for their random state."""
         return self._sampling is not None and not self._loader.num_workers
 
     def _length_if_known(self) -> int:
@@ -258,11 +263,12 @@ class ShardedLoader(LoaderWrapper):
         self._check_same_on_all_workers("order of examples", digest(order))
         end = len(order) - len(order) % size if sampling.drop_last else len(order)
         starts = range(0, end, size)
-        # Only a federation's client has an offset: it starts further on in each round, and wraps around.
+        # The offset is 0, except in federated learning: a client starts further on in each round, and wraps around.
         offset = self._lockstep.loop.first_batch(len(starts))
         rotated_starts = itertools.chain(starts[offset:], starts[:offset])
-        for start in itertools.islice(rotated_starts, self._first_batch, None):
+        for start in itertools.islice(rotated_starts, self._left_unread, None):
             items = order[start : start + size]
+            # A custom batch sampler's items are whole batches already, one for each worker.
             batches = items if sampling.yields_batches else split(items, size // world, world)
             if rank < len(batches):
                 own = batches[rank]
@@ -275,14 +281,16 @@ class ShardedLoader(LoaderWrapper):
     def _shuffle(self, sampling: Sampling) -> Sequence[Any]:
         """Return all items of this epoch, in the order of the script's sampler."""
         self.sampler_state.before_shuffle(self.epoch)
-        # The script's own loader never runs. It would draw a seed now, from a generator that its sampler may share.
+        # Only a copy of the script's loader runs. The original would draw a seed for its loader processes now, from a
+        # generator that its sampler may share, so the order stays that of one process only if that draw is made.
         consume_base_seed(self.unsharded, is_first=self.epoch == 0)
-        if self._lockstep.worker.job.command:
+        is_plain_program = bool(self._lockstep.worker.job.command)  # `paceline run` has started an unchanged script.
+        if is_plain_program:
             return self._shuffle_as_plain_program(sampling)
         return sampling.order(self._epoch_seed)
 
     def _shuffle_as_plain_program(self, sampling: Sampling) -> Sequence[Any]:
-        """Shuffle as the command of `paceline run` does without paceline: from PyTorch's global generator.
+        """Shuffle as the script does without paceline: from PyTorch's global generator.
 
         The workers' generators may differ, so all use the state of the worker that writes the program's files.
         """
@@ -304,10 +312,10 @@ class ShardedLoader(LoaderWrapper):
             self.bookmarks,
             epoch=self.epoch,
             seed=self._epoch_seed,
-            skip=self._first_batch * world,
+            skip=self._left_unread * world,
             on_start=functools.partial(self._check_same_on_all_workers, "first batch"),
         )
-        for batches in rounds(self._loader, stream, world):
+        for batches in rounds(self._loader, stream, world):  # Each group has `world` batches, except the last.
             if rank < len(batches):
                 self._example_counts.append(None)
                 yield batches[rank]
@@ -327,68 +335,3 @@ class ShardedLoader(LoaderWrapper):
                 "give every worker the whole dataset and the same seed; paceline splits it. If a Trainer's workers "
                 "have their own seeds, set its data_seed",
             )
-
-    # Saving and resuming, for `checkpoints.py` and the libraries' own checkpoints -------------------------------------
-
-    @property
-    def layout(self) -> str:
-        """Describes the sizes that a resumed run must keep. Checkpoints store this text."""
-        if self._sampling is None:
-            return f"a stream with batch size {getattr(self._loader, 'batch_size', None)}"
-        return f"{self._sampling.count(seed=0)} items in global batches of {self._global_batch}"
-
-    @property
-    def sizes(self) -> list[int | None]:
-        """The items in an epoch, and the examples in a global batch, as checkpoints store them. None means unknown."""
-        if self._sampling is None:
-            batch_size = getattr(self._loader, "batch_size", None)
-            return [None, None if batch_size is None else batch_size * self._global_batch]
-        examples = None if self._sampling.yields_batches else self._global_batch
-        return [self._sampling.count(seed=0), examples]
-
-    def peeks_so_far(self, is_in_pass: bool = False) -> list[int]:
-        """Return the epochs of the finished passes that were peeks. A resumed script must get their batches again.
-
-        Args:
-            is_in_pass: Whether the latest pass is still running, so that it may yet train.
-        """
-        has_trained = self._backward_passes != self._lockstep.backward_passes
-        if is_in_pass or has_trained:
-            return self._peeks
-        return [*self._peeks, self.epoch]
-
-    def bookmark(self, drawn: int) -> dict[str, Any] | None:
-        """Return a stream's own state from before the last of this worker's `drawn` batches, if it has one."""
-        return self.bookmarks.latest(self.epoch, (drawn - 1) * self._lockstep.world)
-
-    def first_to_repeat(self, drawn: int) -> int:
-        """Return the index from which a resumed run must read again, if the saved run had `drawn` so many batches."""
-        if self._sampling is None:
-            return max(drawn - 1, 0)
-        if self._can_skip_unread:
-            return max(drawn - 2, 0)  # accelerate's loaders read one batch ahead.
-        return 0
-
-    def skip_epoch(self) -> None:
-        """Advance the loader's generators and counters as a pass would, without loading data."""
-        self._choose_seed()
-        self.epoch += 1
-        self._passes += 1
-        if self._sampling is None:
-            return
-        # The copy that loads the batches and the script's own loader each have a generator.
-        consume_base_seed(self._loader, is_first=self._passes == 1)
-        consume_base_seed(self.unsharded, is_first=self.epoch == 0)
-        self.sampler_state.undo_replay()
-        self._sampling.order(self._epoch_seed)  # The order is not needed, but drawing it advances the sampler.
-
-    def seek(self, first_epoch: int, epoch: int, peeks: list[int]) -> None:
-        """Make `epoch` the next one of a loader that was created for `first_epoch`, and restore its `peeks`."""
-        self.first_epoch = first_epoch
-        # The passes that this object has already made have advanced the generators, so only the others are skipped.
-        next_epoch = min(first_epoch + self._passes, epoch)
-        self.epoch = next_epoch - 1
-        while self.epoch + 1 < epoch:
-            self.skip_epoch()
-        self._peeks = peeks
-        self._backward_passes = -1
