@@ -1,8 +1,8 @@
 """Subclass a transformers Trainer so that it trains on paceline's workers.
 
 A script calls `distributed(Trainer)`, or `paceline run` does so for it. Trainer still runs its own loop on every
-worker, and `Lockstep` keeps those loops at the same step. Several machines may form one worker: all of them then read
-the same batches, and share the work on them. In each step, Trainer calls these overrides:
+worker. `Lockstep` connects the workers, and keeps those loops at the same step. Several machines may form one worker:
+all of them then read the same batches, and `Lockstep.loop` shares the work on them. In each step, Trainer calls:
 
 1. `get_batch_samples` reads the step's batches, its *window*, from this worker's `ShardedLoader`.
 2. `training_step` runs once for each batch. If machines take turns, one of them computes it, and the others skip it.
@@ -11,7 +11,8 @@ the same batches, and share the work on them. In each step, Trainer calls these 
    worker that has no examples left, gets the weight 0.
 
 `optimizer.step()` then exchanges the gradients, and `trainer_callback.py` ends the step. The other `trainer_*.py`
-modules cover the arguments, files, resuming, devices, losses and evaluation.
+modules cover the arguments, files, resuming, devices, losses and evaluation. TRL is Hugging Face's library of Trainer
+subclasses. In a *federation*, each client runs the script anew in every round of federated learning.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from torch import Tensor
 from transformers import trainer_pt_utils
 
 from paceline.errors import ScriptError
-from paceline.integrations.huggingface import devices, fused_head, process_state
+from paceline.integrations.huggingface import devices, fused_head, process_state, trainer_tokens
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import TrainerProgress
 from paceline.integrations.huggingface.trainer_arguments import configure_arguments
 from paceline.integrations.huggingface.trainer_callback import LockstepCallback, plain_numbers
 from paceline.integrations.huggingface.trainer_evaluation import ReadAheadLoader
-from paceline.integrations.huggingface.trainer_losses import LossHistory, ObservedCount, weighted_smoother
+from paceline.integrations.huggingface.trainer_losses import LossHistory, weighted_smoother
 from paceline.integrations.huggingface.trainer_resume import TrainerResume
 from paceline.integrations.huggingface.training_mode import TrainingMode
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss, has_library_steps
 from paceline.integrations.workers import lockstep_for
-from paceline.libraries import TRANSFORMERS, TRL
+from paceline.libraries import TRL
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
@@ -72,7 +73,7 @@ def distributed(trainer_class: type[T], worker: BaseWorker | None = None, *, div
     if not (isinstance(trainer_class, type) and issubclass(trainer_class, transformers.Trainer)):
         fix = "pass the class, as in distributed(Trainer, worker)(model=model, args=args)"
         raise ScriptError(f"distributed() needs a Trainer class, but got {trainer_class!r}", fix)
-    TRL.check_if_imported()  # The script may have imported it after this package.
+    TRL.check_if_imported()  # This checks TRL's version. The script may have imported it after this package.
     lockstep = lockstep_for("Trainer", worker)
     attributes = {"_lockstep": lockstep, "worker": lockstep.worker, "_divide_evaluation": divide_evaluation}
     # The overrides come first, so that their `super()` reaches the script's class, and then Trainer.
@@ -125,12 +126,15 @@ def _sharding(build: Callable[[Any], Any]) -> Callable[[Any], ShardedLoader]:
 
 
 class DistributedTrainer(TrainerResume):
-    """The overrides that `distributed` adds to a Trainer class. It also sets `worker` and `_lockstep` on that class."""
+    """The overrides that `distributed` adds to a Trainer class. It also sets `worker` and `_lockstep` on that class.
+
+    `TrainerResume` brings `_readable` and the overrides for checkpoints and devices. The rest comes from Trainer.
+    """
 
     worker: BaseWorker
     _divide_evaluation: bool
     _skips_epoch = False
-    """Whether the worker had stopped when the epoch began. Trainer would notice that only after a step."""
+    """Whether this epoch gets no batches, because the run has stopped. `LockstepCallback.on_epoch_begin` sets it."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Shard the training loader of every subclass, because its own method need not call `super()`."""
@@ -143,36 +147,47 @@ class DistributedTrainer(TrainerResume):
         self._window_tokens: float | None = None
         """The window's tokens, if its loss is a mean over them."""
         self._is_level = False
-        """Whether all workers give this window the same weight. See `_level_window`."""
+        """Whether all workers give this window the same weight. See `trainer_tokens.needs_equal_weights`."""
         self._window_scale = 1.0
         """The factor for this worker's losses that makes up for such a weight."""
         self._ops_per_element: int | None = None
         self._mode: TrainingMode | None = None
+        """Saves the time of Trainer's `model.train()` in each pass, while machines take turns."""
         self._read_ahead: ReadAheadLoader | None = None
         """The loader of the running evaluation, if machines share its batches."""
         self._losses = LossHistory(self._lockstep)
+        """The losses and weights of the steps, from which `log` computes the mean over all workers."""
         self._progress = TrainerProgress(self)
         # TRL uses the arguments before it calls Trainer's constructor, and a subclass may take them in any position.
         for each in (*args, *kwargs.values()):
             if isinstance(each, transformers.TrainingArguments):
                 configure_arguments(each, self._lockstep)
+        # Without torchrun's environment variables, accelerate starts no process group of its own.
         with process_state.launcher_hidden(), devices.loading_on_one_device(type(self), self.worker):
             super().__init__(*args, **kwargs)
         self.callback_handler.callbacks.insert(0, LockstepCallback(self, self._lockstep, self._losses))
         self.label_smoother: Any = weighted_smoother(self.label_smoother, self._lockstep)
         self._deferred = DeferredMetrics(self, self._lockstep)
+        """Keeps TRL's metrics of each batch on this worker, until `flush` combines those of all workers."""
         job = self.worker.job
-        self._has_library_loss = job.backend.acts_as_one_process and has_library_loss(self)
+        self._has_library_loss = self._is_only_worker and has_library_loss(self)
         """Whether machines form the only worker, and none of the script's code takes part in computing the loss."""
         if job.parallel.pipeline > 1 and not self._lockstep.is_prepared:
-            fused_head.call_head(self.model)
+            fused_head.call_head(self.model)  # TRL's loss then runs on the stage that holds the model's head.
         # With this argument, TRL changes its reference model during training, so checkpoints must hold that too.
-        if getattr(self.args, "sync_ref_model", False) and any(job.saves):
+        saves_checkpoints = any(job.saves)
+        if getattr(self.args, "sync_ref_model", False) and saves_checkpoints:
             self.worker.keep("the reference model", self.ref_model)
+
+    @property
+    def _is_only_worker(self) -> bool:
+        """Whether all machines of the job form one worker, so that the script sees whole batches, as in one process."""
+        return self.worker.job.backend.acts_as_one_process
 
     def create_accelerator_and_postprocess(self) -> None:
         """Make Trainer's constructor create a `TrainerAccelerator`."""
-        configure_arguments(self.args, self._lockstep)  # Trainer creates default arguments if it has got none.
+        # `__init__` has configured the script's arguments. If there were none, Trainer has just created these.
+        configure_arguments(self.args, self._lockstep)
         # Trainer offers no way to choose the Accelerator class.
         build = functools.partial(TrainerAccelerator, self._lockstep, self._divide_evaluation)
         with process_state.as_one_process(), process_state.replaced(transformers.trainer, "Accelerator", build):
@@ -205,11 +220,12 @@ class DistributedTrainer(TrainerResume):
         self._ops_per_element = None
         self._checkpoints = LoopCheckpoints(self._lockstep, self._progress)
         self._losses.load_state_dict({"unlogged": [], "means": []})  # Forget the losses of an earlier call.
-        if self._checkpoints.saved is not None:
+        is_resumed_by_paceline = self._checkpoints.saved is not None
+        if is_resumed_by_paceline:
             resume_from_checkpoint = None  # The run's own checkpoint was saved after that one was loaded.
             if self.args.ignore_data_skip:
                 raise ScriptError("ignore_data_skip=True would train on some examples twice", "remove it")
-        with self._readable(resume_from_checkpoint) as checkpoint:
+        with self._readable(resume_from_checkpoint) as checkpoint:  # The folder may be on another worker's disk.
             output = super().train(checkpoint, *args, **kwargs)
         if not output:
             return output
@@ -246,18 +262,13 @@ class DistributedTrainer(TrainerResume):
             self._window_tokens = float(tokens) if real else 0.0
         else:
             self._window_tokens = None
-        self._level_window(is_short=len(batches) < num_batches)
+        self._equalize_weights_if_needed(is_short=len(batches) < num_batches)
 
-        # A custom loss may ignore the count, and then the count must not weight this worker's gradient. An
-        # `ObservedCount` sets `was_used` when the loss computes with it. Any other count is taken as used.
-        is_observed = self._is_loss_customized() and self._lockstep.world > 1 and isinstance(tokens, Tensor)
-        ObservedCount.was_used = not is_observed
-
-        self._lockstep.loop.expect_passes(len(batches), batches)
+        self._lockstep.loop.expect_passes(len(batches), batches)  # Machines that take turns plan them from this.
         self.next_batch()
-        if is_observed:
-            tokens = tokens.as_subclass(ObservedCount)
-        return batches, tokens
+        # A custom loss may ignore the count, and then `_weigh` must not weight this worker's gradient by it.
+        may_be_ignored = self._is_loss_customized() and self._lockstep.world > 1
+        return batches, trainer_tokens.watch_count(tokens, may_be_ignored)
 
     def _is_loss_customized(self) -> bool:
         """Return whether other code than Trainer's own computes the loss, be it the script's or TRL's."""
@@ -265,28 +276,20 @@ class DistributedTrainer(TrainerResume):
         is_overridden_by_subclass = type(self).compute_loss is not DistributedTrainer.compute_loss
         return bool(self.compute_loss_func) or is_overridden_by_subclass or is_overridden_by_base
 
-    def _level_window(self, is_short: bool) -> None:
-        """Give the workers equal weights in a step that may have two windows, and scale their losses instead.
-
-        Older versions of Transformers add the gradient of a stream's short last window to the next epoch's first step.
-        Each of the two windows is a mean over its own tokens, so one weight for each worker cannot describe both.
-        """
-        lockstep = self._lockstep
-        may_be_first_of_two = is_short and TRANSFORMERS.release < (5, 27)
-        is_second_of_two = self._losses.is_in_step
-        averages_gradients = lockstep.world > 1 and not self.worker.steps_locally
-        self._is_level = (may_be_first_of_two or is_second_of_two) and averages_gradients
+    def _equalize_weights_if_needed(self, is_short: bool) -> None:
+        """In the rare step that has two windows, give all workers the same weight, and scale their losses instead."""
+        has_unstepped_batches = self._losses.is_in_step
+        self._is_level = trainer_tokens.needs_equal_weights(
+            self._lockstep, is_short=is_short, follows_window=has_unstepped_batches
+        )
         self._window_scale = 1.0
-        if not self._is_level or self._window_tokens is None:
-            return
-        counts = lockstep.gather("the tokens of a step", self._window_tokens).values()
-        mean_tokens = sum(counts) / len(counts)
-        if mean_tokens:
-            self._window_scale = self._window_tokens / mean_tokens
-            self._window_tokens = mean_tokens
+        if self._is_level and self._window_tokens is not None:
+            equal = trainer_tokens.equalize(self._lockstep, self._window_tokens)
+            self._window_tokens = equal.tokens
+            self._window_scale = equal.loss_scale
 
     def next_batch(self) -> None:
-        """Tell the worker which of the window's batches `training_step` gets next."""
+        """Tell the worker which batch `training_step` gets next. `LockstepCallback` calls this between two batches."""
         if self._window:
             self._lockstep.begin_batch(self._window.popleft())
         else:
@@ -294,10 +297,11 @@ class DistributedTrainer(TrainerResume):
 
     def _weigh(self, loss: Tensor) -> float:
         """Add the current batch to this worker's weight and to the logged loss. Return the factor for its loss."""
-        tokens = self._window_tokens if ObservedCount.was_used else None
-        accumulation = self.current_gradient_accumulation_steps
-        # A levelled step may have a second window, so even a window of one batch counts as accumulating.
-        accumulation = max(accumulation, 2 if self._is_level else 1)
+        tokens = self._window_tokens if trainer_tokens.is_count_used() else None  # With None, `weigh` counts itself.
+        # For a loss without a token count, `weigh` equalizes the weights itself if the step has several batches. A step
+        # of two windows has at least two, even if Trainer counts only one in this window.
+        fewest_batches = 2 if self._is_level else 1
+        accumulation = max(self.current_gradient_accumulation_steps, fewest_batches)
         factor, weight = self._lockstep.weigh(loss, accumulation, window_tokens=tokens, window_scale=self._window_scale)
         self._losses.add(loss.detach() * factor if factor else 0.0, weight)
         return factor
@@ -306,25 +310,20 @@ class DistributedTrainer(TrainerResume):
 
     def training_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Run Trainer's forward and backward pass. Machines that take turns do so only for their own batches."""
-        turn = self._take_pass(model, inputs)
+        compute = functools.partial(super().training_step, model, inputs, *args, **kwargs)
+        turn = self._offer_batch(model, inputs)
         with self._deferred.of_batch("train", inputs, self._lockstep.batch.examples):
             if turn is None:
-                loss = super().training_step(model, inputs, *args, **kwargs)
+                loss = compute()
             elif turn.is_mine:
-                # Trainer calls `model.train()` in each pass, which walks all modules. `TrainingMode` spares that.
-                if self._mode is None:
-                    self._mode = TrainingMode(model)
-                with turn.computing(spared_s=self._mode.call_s), self._mode.sparing_next_call():
-                    loss = super().training_step(model, inputs, *args, **kwargs)
-                turn.finish(loss)
+                loss = self._compute_own_turn(turn, model, compute)
             else:
-                loss = self._skip_batch()
-                read_real_loss = turn.finish()  # It is called when the step ends, so that this machine need not wait.
-                self._losses.replace_last(read_real_loss)
-        # A pending loss is still being computed on another machine. Trainer would wait for it, only to add it to a
-        # total that `log` replaces. A subclass's own `training_step` may need the value, though.
-        is_pending = getattr(loss, "is_pending", False)
-        if is_pending and type(self).training_step is DistributedTrainer.training_step:
+                loss = self._skip_turn(turn)
+        # Where all machines run Trainer's code, one of them may still compute the model's call alone. The others get a
+        # placeholder, and reading that waits. Trainer would read it only for a total that `log` replaces.
+        is_placeholder = getattr(loss, "is_pending", False)
+        may_subclass_read_loss = type(self).training_step is not DistributedTrainer.training_step
+        if is_placeholder and not may_subclass_read_loss:
             return torch.zeros_like(loss)
         return loss
 
@@ -333,8 +332,8 @@ class DistributedTrainer(TrainerResume):
         """Whether a machine may leave out a batch, because none of the script's Trainer code would run for it."""
         return self._has_library_loss and has_library_steps(self)
 
-    def _take_pass(self, model: Any, inputs: Any) -> Any:
-        """Offer a batch to the machines. Return a `LibraryPass` if one of them computes it alone, or else None."""
+    def _offer_batch(self, model: Any, inputs: Any) -> Any:
+        """Return the batch's *turn*, a `LibraryPass`, if one machine computes it alone. Otherwise return None."""
         # `training_step` calls `train()` on an optimizer with modes, which changes the weights on every machine.
         if not self._may_skip_batches or _has_modes(self.optimizer):
             return None
@@ -347,19 +346,32 @@ class DistributedTrainer(TrainerResume):
             self._mode = None  # The model may have changed, so its modules must be listed anew.
         return turn
 
-    def _skip_batch(self) -> Tensor:
-        """Count a batch that another machine computes, and return a loss of 0."""
+    def _compute_own_turn(self, turn: Any, model: Any, compute: Callable[[], Any]) -> Any:
+        """Compute a batch for all machines, and send them its loss."""
+        # Trainer calls `model.train()` in each pass, which walks all modules, so that call is left out. One process
+        # would make it, so its time, `call_s`, still counts in the estimate of one process's speed.
+        if self._mode is None:
+            self._mode = TrainingMode(model)
+        with turn.computing(spared_s=self._mode.call_s), self._mode.sparing_next_call():
+            loss = compute()
+        turn.finish(result=loss)
+        return loss
+
+    def _skip_turn(self, turn: Any) -> Tensor:
+        """Count a batch that another machine computes, and return a loss of 0. The log gets the real loss later."""
         loss = torch.zeros((), device=self.args.device)
         self._weigh(loss)
         # A loss scaler sets itself up with its first loss, and every machine needs it for the optimizer's step.
         if self.accelerator.scaler is not None:
             self.accelerator.scaler.scale(loss)
+        receive_real_loss = turn.finish()  # The function is called when the step ends, so that nothing waits now.
+        self._losses.replace_last(receive_real_loss)
         return loss
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Let one of a worker's machines compute a training loss alone, if none of the script's code takes part."""
+        """Let one machine compute a training loss alone, even for a batch that `training_step` runs on all of them."""
         inherited = super().compute_loss
-        may_return_outputs = bool(args or kwargs.get("return_outputs"))  # That is the first further argument.
+        may_return_outputs = bool(args or kwargs.get("return_outputs"))  # `args[0]` would be `return_outputs`.
         if may_return_outputs or not self._has_library_loss or not torch.is_grad_enabled():
             return inherited(model, inputs, *args, **kwargs)
 
@@ -375,7 +387,7 @@ class DistributedTrainer(TrainerResume):
             return 0
         inherited = super().floating_point_ops
         is_trainers_own = getattr(inherited, "__func__", None) is transformers.Trainer.floating_point_ops
-        if not is_trainers_own or not self.worker.job.backend.acts_as_one_process:
+        if not is_trainers_own or not self._is_only_worker:
             return inherited(inputs)
         name = getattr(self.model, "main_input_name", "input_ids")
         main_input = inputs.get(name) if isinstance(inputs, Mapping) else None
@@ -403,15 +415,15 @@ class DistributedTrainer(TrainerResume):
         return super()._evaluate(*args, **kwargs)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate together, or on one machine alone if the script makes this call only in its main process."""
+        """Evaluate together, or *solo*, on one machine, if the script makes this call only in its main process."""
         evaluate = functools.partial(self._run_evaluation_loop, dataloader, *args, **kwargs)
         return self._lockstep.loop.maybe_solo("an evaluation", evaluate)
 
     def _run_evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(dataloader, EvaluationLoader):  # A subclass has built it without the accelerator.
             dataloader = EvaluationLoader(dataloader, self._lockstep, divides=False)
-        dataloader.is_division_optional = True  # Workers with different data each evaluate their own.
-        self._deferred.flush("train")  # An evaluation logs the number of trained tokens too.
+        dataloader.is_division_optional = True  # If the workers' data differ, each evaluates all of its own.
+        self._deferred.flush("train")  # TRL's evaluation logs the number of trained tokens, so that must be complete.
         turns = self._find_evaluation_turns()
         if turns is not None:
             self._read_ahead = ReadAheadLoader(dataloader, self._lockstep, turns, self._deferred)
@@ -421,7 +433,8 @@ class DistributedTrainer(TrainerResume):
         finally:
             self._read_ahead = None
         self._deferred.flush("eval")
-        # Trainer has gathered this evaluation's results. What the script gathers later is not a part of them.
+        # The loader sets this flag if every worker has read all batches, so that a gather counts their equal results
+        # once. Trainer has made its gathers, and the script's later ones must count every worker again.
         self._lockstep.has_read_in_full = False
         if self.is_in_train:
             # Sampling and hardware can change a metric, and early stopping must decide alike on all workers.
@@ -441,8 +454,8 @@ class DistributedTrainer(TrainerResume):
         inherited = super().prediction_step
         if self._read_ahead is not None:
             return self._read_ahead.predict(lambda batch: inherited(model, batch, *args, **kwargs), inputs)
-        evaluated = self._lockstep.evaluated
-        if evaluated is None or evaluated.is_shared:
+        evaluated = self._lockstep.evaluated  # The `EvaluationLoader` describes its current batch here.
+        if evaluated is None or evaluated.is_shared:  # A shared batch is the same on all workers.
             return inherited(model, inputs, *args, **kwargs)
         # The workers have different batches, so each keeps TRL's metrics until the evaluation ends.
         with self._deferred.of_batch("eval", inputs, examples=0 if evaluated.is_filler else 1):
