@@ -12,6 +12,10 @@ a pipeline, or not at all. The way may change between two steps, unseen by the s
 
 This class only routes the calls and finds the moment for a choice. `Chooser` decides, from what `StepProfiles`
 measures. `Arrangement` holds the active way and moves the weights, and `Fallbacks` leaves a way that fails.
+
+A choice needs a real call of the model, which the chooser may repeat in *trial* passes. So the chooser sets `is_due`,
+and `_choose_if_due` hands it the next suitable call. Before its first choice, it may instead let every machine compute
+whole steps: to time them (`times_steps`), or to see all the calls that one step makes (`awaits_step`).
 """
 
 from __future__ import annotations
@@ -43,9 +47,9 @@ from paceline.parallel.automatic.step_watch import StepTimes
 from paceline.parallel.automatic.ways import Way
 from paceline.parallel.divided.divided_batch import Draws
 from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.sharing.interception import then
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.resumable import then
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.turns.black_box import LibraryPass
 from paceline.parallel.turns.evaluation import EvaluationInTurns
@@ -60,13 +64,18 @@ class AdaptiveModel(WayRunner):
     When it is created, every rank must hold the whole model. In its methods, `work` is a call with a detached copy of
     its inputs, which a trial can repeat. `caller` identifies the called module or loss function.
 
+    `shared` is what all ways work on: the model, the `mesh` that connects the machines, the `placement` of the weights
+    on them, and the sum of their `gradients`. `gradients.before_forward()` lists the parameters for that sum. It must
+    precede each pass, and may be repeated. Time inside `gradients.overhead()` counts as paceline's own. Outside
+    `using_shards()`, the modules show stand-ins for their weights.
+
     Attributes:
         arrangement: Holds the active way.
         chooser: Decides on the way. It is None if the job gives `shares` or `turns`, and after `continue_alone`.
         frozen: The models of `worker.prepare_frozen`.
         profiles: Measures the model for the chooser.
         is_representative: Returns whether a training pass that starts now is one of the training loop's. The first
-            choice should not rest on another one, such as a test of the model before the loop.
+            choice should not rest on another one, such as a test of the model before the loop. The worker sets it.
     """
 
     def __init__(self, shared: SharedModel, optimizers: Sequence[Optimizer], job: Job, memory: MemoryPlan) -> None:
@@ -81,15 +90,18 @@ class AdaptiveModel(WayRunner):
         self._is_between_steps = True
         """Whether no training pass has begun since the last step."""
         self._side_calls = SideCalls(mesh, shared)
+        """Times the calls that train nothing, such as an evaluation's or a teacher's."""
         self._repeated_draws = RepeatedDraws(mesh.device)
+        """Notices a *cached loss*, which calls the model without gradients, and then again with the same dropout."""
         self.frozen = FrozenModels(shared, self._side_calls, job.seed)
         profiler = Profiler(shared.placement, shared.interceptor, mesh, memory, optimizers)
-        shared.route_to(self)
+        shared.route_to(self)  # From now on, the script's calls arrive at `forward` and `run_loss`.
         setting = Setting(shared=shared, job=job, memory=memory, on_body=self._before_shared_pass)
         self.arrangement = Arrangement(setting, self.frozen)
         self._clock = StepClock(shared, mesh)
         self.arrangement.on_adopted = self._clock.restart
         self._memory_watch = MemoryWatch(mesh, memory)
+        """Notices if a real pass runs out of memory. `add_guards` installs its hooks on the model."""
         self.profiles = StepProfiles(
             setting=setting,
             profiler=profiler,
@@ -100,7 +112,7 @@ class AdaptiveModel(WayRunner):
         )
         self.chooser: Chooser | None = None
         self._fallbacks = Fallbacks(shared, self.arrangement, memory, get_chooser=lambda: self.chooser)
-        mesh.find_grad = self._fallbacks.find_grad
+        mesh.find_grad = self._fallbacks.find_grad  # It serves the script's calls of `torch.autograd.grad`.
         is_way_given = job.parallel.shares or job.parallel.turns
         if not is_way_given:
             self.chooser = Chooser(
@@ -123,10 +135,12 @@ class AdaptiveModel(WayRunner):
 
     @property
     def _kind(self) -> WayKind[Any]:
+        """The active way's type. A pipeline `has_stages`, and a divided batch `divides_rows`."""
         return self.arrangement.kind
 
     @property
     def evaluates_whole(self) -> bool:
+        """Whether every machine computes all of a call that trains nothing."""
         return not (self._kind.has_stages or self._kind.divides_rows)
 
     # A library's calls ------------------------------------------------------------------------------------------------
@@ -155,7 +169,8 @@ class AdaptiveModel(WayRunner):
 
         Passes in turn then cover all its calls of the models, and need not know the shapes of their outputs.
         """
-        if self._shared.interceptor.handler is not None:  # This machine is inside its own `LibraryPass`.
+        is_in_own_pass = self._shared.interceptor.handler is not None  # `take_pass` has given this machine the batch.
+        if is_in_own_pass:
             return function(batch)
         self._try_to_begin_in_turns(batch)
         turns = self._turns
@@ -180,7 +195,10 @@ class AdaptiveModel(WayRunner):
         return self._runner if isinstance(self._runner, PassesInTurn) else None
 
     def _try_to_begin_in_turns(self, batch: Any) -> None:
-        """Let the chooser start in turns before the first pass, because only a library's code will use the model."""
+        """Let the chooser start in turns without a trial, so that even the first batch may be left to one machine.
+
+        That is safe because only a library's code will use the model. Calls after the first have no effect on the way.
+        """
         if self.chooser is not None and self.chooser.is_due and self.is_representative():
             with self._in_library_loss(), using_shards():
                 self._shared.gradients.before_forward()
@@ -188,6 +206,7 @@ class AdaptiveModel(WayRunner):
 
     @contextlib.contextmanager
     def _in_library_loss(self) -> Iterator[None]:
+        """Mark the calls in this block as a library's own, for the profiles and for `_before_shared_pass`."""
         self.profiles.is_in_library_loss = True
         try:
             yield
@@ -203,21 +222,25 @@ class AdaptiveModel(WayRunner):
     # The script's calls -----------------------------------------------------------------------------------------------
 
     def forward(self, call: Call) -> Any:
-        """Return the output of the script's call, or a `Resumable` that the interceptor runs to get it."""
-        # An activation checkpoint's recomputation belongs to an earlier training pass, and goes straight to the way.
-        if not call.is_recomputation and not self._trains(call):
+        """Return the output of the script's call, or a `Resumable`, which is a call that the interceptor then makes."""
+        if call.is_recomputation:  # An activation checkpoint repeats a part of a pass that has begun earlier.
+            return self._run_in_way(call)
+        if not self._trains(call):
             return self._side_call(call)
-        finish = None
-        if call.is_training:
-            if call.is_in_backward:  # A hook repeats an earlier call, so the way must stay.
-                self._shared.gradients.before_forward()
-            elif not call.has_cache:  # A call with a key-value cache is neither divided nor taken in turn.
-                self._before_pass(call.work, call.module)
-            finish = self._output_watcher(call)
+        if call.is_in_backward:  # A hook repeats an earlier call, so the way must stay.
+            self._shared.gradients.before_forward()
+        elif not call.has_cache:  # A call with a key-value cache is neither divided nor taken in turn.
+            self._before_pass(call.work, call.module)
+        watch_output = self._output_watcher(call)
+        result = self._run_in_way(call)
+        # `then` applies the function to the output, at once or when the `Resumable` has been run.
+        return result if watch_output is None else then(result, watch_output)
+
+    def _run_in_way(self, call: Call) -> Any:
         result = self._runner.forward(call)
         if self.chooser is not None and self.chooser.times_steps:  # No trial has shown that this pass fits in memory.
-            result = self._memory_watch.guarded(result, step=self._shared.steps() + 1)
-        return result if finish is None else then(result, finish)
+            return self._memory_watch.guarded(result, step=self._shared.steps() + 1)
+        return result
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)
@@ -225,9 +248,10 @@ class AdaptiveModel(WayRunner):
 
     def _trains(self, call: Call) -> bool:
         """Return whether a call is a training pass."""
-        if not call.is_training:
+        if not call.is_training:  # Gradients are disabled.
             return False
-        if len(self._shared.interceptor.roots) == 1 or trees.differentiable(call.arguments):
+        is_only_model = len(self._shared.interceptor.roots) == 1
+        if is_only_model or trees.differentiable(call.arguments):
             return True
         # A frozen one of several prepared models, such as a teacher, is often called with gradients enabled.
         return any(each.requires_grad for each in call.module.parameters())
@@ -243,13 +267,14 @@ class AdaptiveModel(WayRunner):
             return
         if is_first_of_step:
             self._side_calls.on_first_pass()
-        # A pass that repeats an earlier call needs that call's dropout masks, and another way would draw other ones.
+        # A cached loss's second call needs the dropout masks of its first, and another way would draw other ones.
         if not self._repeated_draws.is_repetition():
             self._choose_if_due(work, caller, is_first_of_step)
         chooser.on_pass(work, caller)
         with gradients.overhead():
             self._fallbacks.check_call(work, caller)
-        # A pass that is timed must run as in one process. A script that calls the blocks itself needs their patches.
+        # A pass that is timed must run as in one process, so paceline stops intercepting the model's blocks. A script
+        # that calls a block itself reaches this class only through that interception, so then it stays.
         if chooser.times_steps and caller not in self._placement.units:
             self._shared.interceptor.intercept_units(False)
         self._memory_watch.add_guards()
@@ -260,19 +285,19 @@ class AdaptiveModel(WayRunner):
         chooser = self.chooser
         if chooser is None or not chooser.is_due:
             return
-        if chooser.has_chosen:
-            if not is_first_of_step:  # A way is reviewed only between two steps.
-                return
-        elif self._steps == 0 and not self.is_representative():
+        if chooser.has_chosen and not is_first_of_step:  # A way is reviewed only between two steps.
             return
-        if not self._fallbacks.is_idle():
+        may_be_before_loop = not chooser.has_chosen and self._steps == 0
+        if may_be_before_loop and not self.is_representative():
+            return
+        if not self._fallbacks.is_idle():  # A shared pass still awaits its backward pass.
             return
         if self._steps > 0:
-            chooser.has_trained = True
+            chooser.has_trained = True  # From now on, moving a weight means sending it, which a choice must count.
         gradients = self._shared.gradients
         gradients.settle()  # The earlier passes' gradients are summed while the weights are still in place.
         chooser.decide(work, caller)
-        gradients.before_forward()
+        gradients.before_forward()  # The choice may have moved the weights.
 
     def _side_call(self, call: Call) -> Any:
         """Compute a call of a prepared model that trains nothing, such as an evaluation's or a teacher's."""
@@ -282,35 +307,46 @@ class AdaptiveModel(WayRunner):
             with torch.enable_grad():
                 shared.gradients.before_forward()
                 self._choose_if_due(call.work, call.module, self._is_between_steps)
-        finish = self._repeated_draws.watch(call)
+        note_draws = self._repeated_draws.watch(call)
         if call.is_training and not call.has_cache:  # A frozen model is called with gradients enabled.
             shared.gradients.before_forward()
             if self._kind.has_stages:
                 self._fallbacks.check_call(call.work, call.module)
         # Only training passes take turns. In that way, every machine computes a side call.
         forward = self._runner.whole if isinstance(self._runner, PassesInTurn) else self._runner.forward
-        share = self._kind.side_share(self.way, self._mesh.rank)
+        own_share = self._kind.side_share(self.way, self._mesh.rank)  # It scales this machine's time to a whole call's.
         path = shared.interceptor.modules.get(call.module, "")
         name = f"{type(call.module).__name__} {path}".strip()
-        result = self._side_calls.run(name, call, forward, share=share, is_frozen=False)
-        return then(result, finish)
+        result = self._side_calls.run(name, call, forward, share=own_share, is_frozen=False)  # It is not in `frozen`.
+        return then(result, note_draws)
+
+    # Unusual backward passes ------------------------------------------------------------------------------------------
 
     def _output_watcher(self, call: Call) -> Callable[[Any], Any] | None:
-        """Return what prepares a training pass's output for an unusual backward pass, such as `torch.autograd.grad`."""
+        """Return a function that a training pass's output must go through, or None if it needs none.
+
+        A shared pass supports a plain `backward()`. If the script calls `torch.autograd.grad`, for example, every
+        machine must compute the pass again by itself. The function hooks the output, so that this is noticed.
+        """
         if self.chooser is not None and self.chooser.awaits_step:
-            # Every machine computes this step whole, so any backward pass works. The choice only has to know of it.
+            # Every machine computes this step whole, so any backward pass works. The chooser only has to learn of it.
             return functools.partial(differentiation.watch, on_seen=self._fallbacks.rule_out)
         if self._kind.has_stages:
             return self._before_shared_pass(call, draws=None)
-        return None  # A divided batch calls `_before_shared_pass` itself, and passes in turn have their own replay.
+        # A divided batch calls `_before_shared_pass` itself, as its `on_body`. Passes in turn repeat themselves.
+        return None
 
     def _before_shared_pass(self, call: Call, draws: Draws | None) -> Callable[[Any], Any] | None:
-        """Note what every machine needs to repeat a shared pass. Return the function that must get its output."""
+        """Note what every machine needs to repeat a shared pass. Return the function that must get its output.
+
+        `draws` reproduces the random numbers of a divided batch.
+        """
         if self.chooser is None or not self.chooser.has_chosen:
             return None
         if self.profiles.is_in_library_loss:  # A library differentiates its own loss in the usual way.
             return None
-        return self._fallbacks.recomputations.before(call, may_repeat=self._kind.divides_rows, draws=draws)
+        can_run_backward_twice = self._kind.divides_rows  # A pipeline cannot.
+        return self._fallbacks.recomputations.before(call, may_repeat=can_run_backward_twice, draws=draws)
 
     # The end of a step ------------------------------------------------------------------------------------------------
 
@@ -342,8 +378,9 @@ class AdaptiveModel(WayRunner):
         chooser.on_step([StepTimes(*each) for each in times])
         # If two steps have shown the chooser no call, there is nothing to share, and all machines do the same work.
         has_seen_call = chooser.has_chosen or chooser.has_measured
-        if self._steps == 2 and not has_seen_call and self._placement.sharers:
-            self._fallbacks.leave_to_leader(
+        has_whole_model = bool(self._placement.sharers)  # A pipeline has no sharers: its machines hold only stages.
+        if self._steps == 2 and not has_seen_call and has_whole_model:
+            self._fallbacks.leave_to_leader(  # Rank 0 continues alone.
                 cause="the script never calls the model", remedy="compute the loss by calling the prepared model"
             )
 
@@ -368,12 +405,13 @@ class AdaptiveModel(WayRunner):
             has_share_for_each = len(way.shares) == self._mesh.size
             if KINDS[way.kind].has_stages or has_share_for_each:
                 self.arrangement.use(way)
-                chooser.keeps_way = len(way.members) == self._mesh.size
-        self._kind.place(self._shared, self.way)
+                uses_all_machines = len(way.members) == self._mesh.size
+                chooser.keeps_way = uses_all_machines
+        self._kind.place(self._shared, self.way)  # The weights follow the way that is active now.
 
     def _has_ranks_and_blocks_for(self, way: Way) -> bool:
         has_ranks = max(way.ranks) < self._mesh.size
-        has_blocks = max(way.cuts, default=-1) < len(self._placement.blocks)
+        has_blocks = max(way.cuts, default=-1) < len(self._placement.blocks)  # A pipeline's stages meet at its cuts.
         return has_ranks and has_blocks
 
     def continue_alone(self) -> None:

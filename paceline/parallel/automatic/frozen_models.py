@@ -19,8 +19,8 @@ from paceline.parallel.blocks import has_forward
 from paceline.parallel.divided.divided_batch import DividedBatch
 from paceline.parallel.forward_wrapper import ForwardWrapper
 from paceline.parallel.sharing import randomness
-from paceline.parallel.sharing.interception import Resumable, Steps, run
 from paceline.parallel.sharing.lazy_tensor import with_values
+from paceline.parallel.sharing.resumable import Resumable, Steps, run
 from paceline.parallel.sharing.shared_model import Call, SharedModel
 from paceline.parallel.whole.scope import using_shards
 

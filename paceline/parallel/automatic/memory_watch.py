@@ -18,9 +18,9 @@ from paceline.parallel.automatic.ways import Prediction, Profile, Way
 from paceline.parallel.free_memory import host_peak_bytes
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.out_of_memory import is_out_of_memory, missing_bytes
-from paceline.parallel.sharing.interception import Resumable, Steps
 from paceline.parallel.sharing.memory import MemoryPlan
 from paceline.parallel.sharing.micro_batches import Workload
+from paceline.parallel.sharing.resumable import Resumable, Steps
 
 LARGER = 1.05
 """A batch counts as larger than the measured one from this factor."""

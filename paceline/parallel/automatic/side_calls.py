@@ -15,9 +15,9 @@ from paceline.model import trees
 from paceline.parallel.automatic.ways import SideCall
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing import randomness
-from paceline.parallel.sharing.interception import Resumable, then
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
 from paceline.parallel.sharing.micro_batches import count_rows
+from paceline.parallel.sharing.resumable import Resumable, then
 from paceline.parallel.sharing.shared_model import Call, SharedModel
 from paceline.parallel.trials import read_clock
 

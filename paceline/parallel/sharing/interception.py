@@ -7,14 +7,17 @@ The script calls `model(batch)` on every rank. The `Interceptor` of a `SharedMod
 2. In such a block, each call of a *unit* goes to the handler. A unit is a module that a pipeline places on one rank,
    such as a Transformer block or an embedding. The handler may compute the call, time it, or skip it.
 
-`enter` runs with `torch.compile` disabled, and so does all that it calls. A way that wants the script's `forward` to
-stay compiled therefore does not call it, but returns a `Resumable`, which `run` carries out.
+For example, `model(batch)` leads to `enter`. A pipeline sets its handler, and calls the real `forward`. When that calls
+`self.blocks[3](x)`, the handler computes the block if this rank holds it.
+
+`enter` may return a `Resumable` in place of the output: a call that has yet to be made, so that `torch.compile` still
+applies to it. `run` from `resumable.py` makes that call, and returns any other value as it is.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
@@ -25,6 +28,7 @@ from paceline.errors import ModelError
 from paceline.parallel.blocks import has_forward
 from paceline.parallel.forward_wrapper import ForwardWrapper, inherit_forward
 from paceline.parallel.sharing.placement import Unit
+from paceline.parallel.sharing.resumable import run
 from paceline.parallel.state_dicts import COPY_FIX
 from paceline.parallel.whole.scope import using_shards
 
@@ -42,78 +46,9 @@ class Invocation:
     compute: Callable[[], Any]
 
 
-# Calls that stay compiled ---------------------------------------------------------------------------------------------
-
-Steps = Generator[tuple[tuple[Any, ...], dict[str, Any]], Any, Any]
-"""A generator that writes `output = yield (args, kwargs)` in place of `output = function(*args, **kwargs)`."""
-
-
-class Resumable(NamedTuple):
-    """A call of the model that has not run yet, with paceline's code around it as a generator.
-
-    `run` calls the function outside that generator, so that an enclosing `torch.compile` still applies to it.
-
-    Attributes:
-        steps: Yields the arguments for each call of `function`, receives its output, and returns the final result.
-        function: The script's code, usually a module's `forward`.
-    """
-
-    steps: Steps
-    function: Callable[..., Any]
-
-
-def then(call: Any, finish: Callable[[Any], Any]) -> Any:
-    """Apply `finish` to a way's output: at once, or for a `Resumable` when `run` has computed it."""
-    if not isinstance(call, Resumable):
-        return finish(call)
-
-    def steps() -> Steps:
-        output = yield from call.steps
-        return finish(output)
-
-    return call._replace(steps=steps())
-
-
-@torch.compiler.disable
-def _resume(call: Resumable, output: Any, error: BaseException | None) -> tuple[bool, Any]:
-    """Continue the steps with the function's `output`, or raise its `error` in them.
-
-    Returns:
-        True and the final result if they have ended. Otherwise, False and the next `(args, kwargs)`.
-    """
-    try:
-        arguments = call.steps.send(output) if error is None else call.steps.throw(error)
-    except StopIteration as end:
-        return True, end.value
-    return False, arguments
-
-
-def _traced(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Give `torch.compile` a frame to start at. It would skip the `forward` of PyTorch's own modules."""
-    return function(*args, **kwargs)
-
-
-@torch.compiler.disable(recursive=False)  # This loop is not compiled, but `_traced` may be.
-def run(call: Any) -> Any:
-    """Carry out a `Resumable`, and return its result. Any other value is already an output, and is returned."""
-    if not isinstance(call, Resumable):
-        return call
-    is_done, value = _resume(call, output=None, error=None)
-    while not is_done:
-        try:
-            output = _traced(call.function, *value)
-        except BaseException as error:
-            # The steps get the exception where they have yielded, so that their `with` blocks see it.
-            is_done, value = _resume(call, output=None, error=error)
-        else:
-            is_done, value = _resume(call, output=output, error=None)
-    return value
-
-
-# Patching the model ---------------------------------------------------------------------------------------------------
-
-
 class _UnitClasses(NamedTuple):
+    """A unit's own class, and the subclass that intercepts its calls."""
+
     original: type
     patched: type
 
@@ -125,7 +60,7 @@ class Interceptor:
 
     Args:
         model: The whole model.
-        units: Its units.
+        units: Its units. One is *placed* if it has a `rank`. Any rank can compute the others, such as a dropout layer.
         enters_roots: Whether to handle calls of the `roots` even if they contain no unit.
 
     Attributes:
@@ -142,7 +77,7 @@ class Interceptor:
         self.is_bypassed = False
         self._classes: dict[nn.Module, _UnitClasses] = {}
         self.handler: Callable[[Invocation], Any] | None = None
-        placed = set()  # A unit without a rank, such as a dropout layer, has no weights, so any rank can compute it.
+        placed = set()
         for unit in units:
             self._patch(unit)
             if unit.rank is not None:
@@ -154,7 +89,8 @@ class Interceptor:
             if module in placed or not has_forward(module):
                 continue
             is_entered_root = enters_roots and module in self.roots
-            if is_entered_root or not placed.isdisjoint(module.modules()):
+            contains_placed_unit = not placed.isdisjoint(module.modules())
+            if is_entered_root or contains_placed_unit:
                 _EntryPoint(module, self)  # It installs itself as `module.forward`.
 
     def bypass(self) -> None:
@@ -166,7 +102,8 @@ class Interceptor:
         """Give the units their patched classes, or their own, through which `torch.compile` can trace."""
         uses_patched = intercepts and not self.is_bypassed
         for module, classes in self._classes.items():
-            if type(module) in classes:  # A class that other code has given the module since then must stay.
+            # A class that other code has given the module since then must stay.
+            if type(module) in (classes.original, classes.patched):
                 module.__class__ = classes.patched if uses_patched else classes.original
 
     def own_class(self, module: nn.Module) -> type:
@@ -188,7 +125,7 @@ class Interceptor:
             self.handler = previous
 
     def __reduce__(self) -> NoReturn:
-        """Refuse `copy.deepcopy` and `pickle`. The patched classes of the units use this method too."""
+        """Refuse `copy.deepcopy` and `pickle`. A copy of the model reaches this object through its wrappers."""
         raise ModelError(
             "a pipelined model cannot be copied or pickled, because each rank holds only its own stages",
             COPY_FIX,
@@ -208,26 +145,27 @@ class Interceptor:
                 with self.routed_to(_compute):
                     return original.__call__(module, *args, **kwargs)
 
-            # A slice of an `nn.Sequential` is another module of the same class. A dissolved unit is one that all ranks
-            # hold after all.
+            # Slicing an `nn.Sequential` creates another module of this class, which is no unit. Neither is a module
+            # that the placement has *dissolved*, by giving it to all ranks after it was patched.
             is_unit = module is unit.module and not unit.is_dissolved
             if not is_unit or self.is_bypassed:
                 return original.__call__(module, *args, **kwargs)
             if self.handler is not None:
                 return self.handler(Invocation(unit=unit, args=args, kwargs=kwargs, compute=compute))
-            # Without a handler, the script has called the unit itself.
-            if unit.rank is None:
+            # There is no handler, so the script has called the unit itself, as in `model.embedding(ids)`.
+            if unit.rank is None:  # Every rank computes it.
                 return compute()
-            # The module also serves as the function: the way calls it again, and that call finds a handler.
-            return run(self.enter(module, module, args, kwargs))
+            # The way gets the module as the function to call. That leads here a second time, but with a handler.
+            function = module
+            return run(self.enter(module, function, args, kwargs))
 
         members = {
             "__call__": torch.compiler.disable(call),
             "__module__": original.__module__,
-            "__reduce__": self.__reduce__,
+            "__reduce__": self.__reduce__,  # Copying a unit raises the same error.
         }
         unit.module.__class__ = type(original.__name__, (original,), members)
-        inherit_forward(unit.module)
+        inherit_forward(unit.module)  # Transformers gives every subclass a new `forward`, which must be undone.
         self._classes[unit.module] = _UnitClasses(original=original, patched=type(unit.module))
 
 
@@ -253,7 +191,7 @@ class _EntryPoint(ForwardWrapper):
         self._interceptor = interceptor
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._interceptor.is_bypassed:
+        if self._interceptor.is_bypassed:  # One machine trains alone, so the real `forward` runs.
             if torch.compiler.is_compiling():
                 return self.__wrapped__(*args, **kwargs)
             with using_shards():  # The modules show their real parameters instead of the script's stand-ins.

@@ -24,13 +24,14 @@ from paceline.parallel.sharing.calls import Call
 from paceline.parallel.sharing.deliveries import Deliveries
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.gradients import SharedGradients
-from paceline.parallel.sharing.interception import Interceptor, Resumable, Steps
+from paceline.parallel.sharing.interception import Interceptor
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.moves import Moves
 from paceline.parallel.sharing.outputs import Forecasts
 from paceline.parallel.sharing.own_inputs import OwnInputs
 from paceline.parallel.sharing.placement import Placement
+from paceline.parallel.sharing.resumable import Resumable, Steps
 from paceline.parallel.sharing.script_graph import Collector
 from paceline.parallel.sharing.snapshots import Snapshots
 from paceline.parallel.sharing.stage_graphs import StageGraphs

@@ -8,8 +8,11 @@ reads every batch. The library's integration offers each batch to `BlackBox.take
 - On the *black-box path*, only one machine, the *owner*, runs the library's code, inside a `LibraryPass`. That is
   faster, but it is right only for a pass that leaves nothing behind but its gradients.
 
-A batch takes the black-box path once an earlier step's careful path has seen that for batches of the same *signature*,
-which is their keys, flags and types. Both paths give the same bits, so any step may take either one.
+A batch's *signature* is its keys, flags and types. The first step is careful. If all its batches of one signature leave
+only gradients behind, later steps skip such batches. Both paths give the same bits, so any step may take either one.
+
+The `SharedModel` holds what the machines share: `mesh` connects them, `gradients` sums their gradients at the end of
+the step, and `deliveries` carries small messages. Outside `using_shards()`, modules show stand-ins for their weights.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ LATE_EFFECTS = (
 class CarefulBatch:
     """What the careful path has seen of one batch of a library's loop.
 
-    It is created before the library's code runs. `passes.py` then calls its methods as the pass goes on.
+    It is created before the library's code runs. `passes.py` then calls `on_forward` before the model's call,
+    `remember_generators` after it, `on_report` with what the computing machine has found, and `on_backward`.
 
     Attributes:
         has_drawn: Whether its pass has drawn from PyTorch's random generators, as dropout does.
@@ -64,7 +68,7 @@ class CarefulBatch:
         return self._forward_passes == 1 and self._backward_passes == 1 and not self.has_obstacle
 
     def remember_generators(self) -> None:
-        """Note the random states, before and after the forward pass. A later change is a draw outside the model."""
+        """Note the random states. If the next check finds others, code outside the model has drawn numbers."""
         self._generators = self._read_generators()
 
     def on_forward(self, size: int) -> None:
@@ -76,7 +80,8 @@ class CarefulBatch:
         # Noise from outside the model must stay that of one process, so every machine must draw it.
         if self._have_generators_changed():
             self.has_obstacle = True
-        # The library may undo a callback's eval() in every step, which two snapshots between steps would not show.
+        # A callback may call eval() on a module in every step, and the library's code train(). A machine that skips
+        # that code would stay in eval mode.
         if self._read_training_modes() != self._training_modes:
             self.has_obstacle = True
 
@@ -111,10 +116,14 @@ class BlackBox:
     """Decides which batches the machines may skip. Every machine must call `take` for every batch.
 
     What the careful path has seen holds only while the model stays as it is, apart from the optimizer's updates. The
-    script's callbacks may change it at any step, so each machine compares it with a snapshot before the step, and again
-    after its own last pass.
+    script's callbacks may change it at any step, so each machine compares it with a snapshot twice:
+
+    - A change that `_begin_step` finds is harmless. The step takes the careful path.
+    - A change that `has_changed` finds after a machine's last pass is a *late effect*. The other machines have already
+      skipped that pass, so paceline can only warn.
 
     Attributes:
+        rotation: Names the owner of each pass, and counts the passes of this step in `taken`.
         watched: By signature, this step's batches that have taken the careful path.
         careful: The library's current batch, if it takes that path.
     """
@@ -130,7 +139,7 @@ class BlackBox:
         self._snapshot: Snapshot | None = None
         """The model's attributes and buffers at the start of the step."""
         self._weight_stamps: list[Any] = []
-        """A value from the start of the step that changes with every write to a weight."""
+        """The weights' version counters and similar marks at the start of the step. Every write changes them."""
         self._has_late_effects = False
 
     def take(self, batch: Any) -> LibraryPass | None:
@@ -150,18 +159,18 @@ class BlackBox:
     def _begin_step(self) -> None:
         """Decide which signatures this step may skip."""
         shared = self.shared
-        shared.gradients.before_forward()
-        is_unchanged = self._is_as_in_snapshot()
-        if not is_unchanged:
+        shared.gradients.before_forward()  # It lists the parameters, whose hooks `can_wait` looks at below.
+        is_unchanged_here = self._is_as_in_snapshot()
+        if not is_unchanged_here:
             self._snapshot = shared.snapshots.current(shared.model)
         self._learn_from_watched_batches()
-        # The leader, which is rank 0, decides for all, so that no machine waits for an answer.
-        is_unchanged = shared.mesh.broadcast(is_unchanged, name="the start of a step")
+        # Rank 0's finding counts for all machines, so that it need not wait for their answers.
+        is_unchanged = shared.mesh.broadcast(is_unchanged_here, name="the start of a step")
         # A black-box step sums the machines' gradients only at its end. They cannot wait for that if, for example, the
         # script has gradient hooks, which must see each pass's gradient on every machine.
         may_skip = is_unchanged and not self._has_late_effects and shared.gradients.can_wait
         if not may_skip:
-            self._skippable.clear()
+            self._skippable.clear()  # That includes what has just been learned.
         # The optimizer has written the weights since the snapshot, so their stamps are read anew in each step.
         assert self._snapshot is not None
         self._weight_stamps = self._snapshot.weight_stamps() if self._skippable else []
@@ -214,11 +223,13 @@ class LibraryPass:
         self._size = size
         self._draws = draws
         self._owner = box.rotation.take(size)
-        self._has_effects = False
+        self._has_unexpected_draws = False
+        """Whether the owner has drawn random numbers that the machines cannot make up for in `finish`."""
         self.is_mine = self._owner == box.shared.mesh.rank
-        self._passes_left = box.shared.gradients.passes_left - 1
+        self._passes_left = box.shared.gradients.passes_left - 1  # Only `finish` counts this pass there.
         """The passes that the step should have after this one. It is negative if the step is longer than expected."""
         self._is_owners_last = not box.rotation.has_more(self._owner, self._passes_left)
+        """Whether the owner is not expected to compute another pass in this step."""
 
     @contextlib.contextmanager
     def computing(self, has_backward: bool = True, spared_s: float = 0.0) -> Iterator[None]:
@@ -233,12 +244,13 @@ class LibraryPass:
         gradients = shared.gradients
         gradients.drain()  # The careful path may have queued earlier backward passes, whose gradients come first.
         # The owner's last backward pass sends each gradient as it arises, which hides the transfer behind the pass.
-        sends_early = self._is_owners_last and self._passes_left >= 0
+        is_step_as_expected = self._passes_left >= 0
+        sends_early = self._is_owners_last and is_step_as_expected
         python_states = python_random_states()
         with (
             # The other machines are not in this block, so they must be told of an exception.
             shared.mesh.sharing_exceptions("a training pass", is_own_work=True),
-            # This machine's gradients are collected apart from `.grad`, for the sum over the machines.
+            # This machine's gradients are collected apart from `.grad`, for the sum. A forward pass is only timed.
             gradients.computing(sends_early) if has_backward else gradients.timed(),
             # The modules show their real parameters instead of the stand-ins that the script sees.
             using_shards(),
@@ -251,12 +263,14 @@ class LibraryPass:
         ):
             yield
         gradients.undisturbed_s += spared_s
-        has_drawn_unexpectedly = has_drawn() and not self._draws
-        if has_drawn_unexpectedly or python_random_states() != python_states:
-            self._has_effects = True
+        has_new_torch_draws = has_drawn() and not self._draws
+        if has_new_torch_draws or python_random_states() != python_states:
+            self._has_unexpected_draws = True
 
     def finish(self, result: Any = None) -> Callable[[], Any]:
         """Count the pass, and send the owner's small `result`, such as its loss, behind its gradients.
+
+        The other machines pass no `result`.
 
         Returns:
             A function that returns that result on every machine. It does not wait once the gradients are summed.
@@ -268,9 +282,10 @@ class LibraryPass:
             # The owner's draws were rewound. All machines move on alike, so that the next pass gets other numbers.
             randomness.skip_ahead(shared.mesh.device, shared.steps(), self._box.rotation.taken)
         if not self.is_mine:
-            return shared.deliveries.expect(self._owner, self._accept).result
+            delivery = shared.deliveries.expect(self._owner, self._accept)
+            return delivery.result
         # Comparing the model with its snapshot waits for the device, so a machine does that once in a step.
-        has_effects = self._has_effects or (self._is_owners_last and self._box.has_changed())
+        has_effects = self._has_unexpected_draws or (self._is_owners_last and self._box.has_changed())
         message = (result, has_effects)
         shared.deliveries.send(message)
         self._accept(message)

@@ -27,11 +27,11 @@ from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
 from paceline.parallel.sharing.delays import count_nodes
 from paceline.parallel.sharing.gradients import BackwardQueue, Delay
-from paceline.parallel.sharing.interception import Resumable, Steps, run
 from paceline.parallel.sharing.kept_graphs import KeptGraphs
 from paceline.parallel.sharing.lazy_tensor import with_values
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.outputs import Forecast, Handover, Summary
+from paceline.parallel.sharing.resumable import Resumable, Steps, run
 from paceline.parallel.sharing.script_graph import CollectedCall
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.sharing.snapshots import Effects, Snapshot, load_buffers

@@ -20,13 +20,15 @@ class Rotation:
     """Assigns the passes of a step to ranks, so that their loads stay in proportion to their `shares`.
 
     A rank's load is the total size of its passes in this step, as `size_of` gives them. Its load divided by its share
-    estimates when it will be free. Without a plan, each pass goes to the rank that is free first:
+    estimates when it will be free. Without a plan, each pass goes to the rank that is free first. Rank 0 comes last
+    among ranks that are free together, because it also hands out the batches:
 
     >>> rotation = Rotation([5, 3])
     >>> [rotation.take(1) for _ in range(8)]
     [1, 0, 0, 1, 0, 1, 0, 0]
 
-    After `plan`, `take` follows the plan, whatever size it gets:
+    A plan is for batches that have been read already, so it treats rank 0 like the others. `take` then follows the
+    plan, whatever size it gets. Here the ranks get the loads 100 and 60:
 
     >>> rotation.plan([10, 80, 30, 20, 20])
     >>> [rotation.take(0) for _ in range(5)]
@@ -74,7 +76,7 @@ class Rotation:
 
         A rank without further passes sends its gradients during its backward pass. A wrong guess only costs time.
         """
-        if self._planned_ranks:
+        if self._planned_ranks:  # The plan lists all remaining passes, so their number is not needed.
             return rank in self._planned_ranks
         # The coming passes are unknown, so they count as being of the mean size so far.
         mean_size = sum(self._loads) / self.taken if self.taken else 1
@@ -90,7 +92,7 @@ class Rotation:
         """Return the rank that could start a pass of this `size` first."""
         start_times = [load / share for load, share in zip(loads, self.shares, strict=True)]
         # Rank 0, the leader, hands out the batches, which it cannot do during a pass of its own. It counts as busy for
-        # half a pass longer, so that it comes last among ranks that are free together.
+        # half a pass longer.
         start_times[0] += size / self.shares[0] / 2
         return start_times.index(min(start_times))
 
