@@ -249,7 +249,7 @@ class Preparation:
             )
         wrapped: dict[int, Any] = dict(zip(map(id, self._optimizers), optimizers, strict=True))
         for scheduler in (each for each in self._objects if isinstance(each, LRScheduler)):
-            wrapped[id(scheduler)] = PreparedScheduler(scheduler, lambda: stepper.is_due)
+            wrapped[id(scheduler)] = PreparedScheduler(scheduler, lambda: stepper.is_last_micro_batch)
             object_registry.register(scheduler)
         register_missed_schedulers(self._optimizers)
         if self._source is not None:

@@ -2,8 +2,8 @@
 
 The optimizer that `prepare` returns does not update the model itself. It calls `Stepper.step`, which:
 
-1. asks the worker's `InFlightBatches` for the gradient's *weight*, the examples or tokens for which it counts;
-2. inside `worker.accumulate()`, only keeps the gradient until the step's last micro-batch;
+1. finds the gradient's *weight*, the examples or tokens for which it counts in the average of all workers;
+2. inside `worker.accumulate()`, only keeps the gradient in the optimizer's *window* until the last micro-batch;
 3. hands a `Contribution`, the gradient with its weight, to the *exchange*. That is the backend, such as parameter
    servers or all-reduce, which combines the workers' gradients and updates the model;
 4. logs the step, and prepares for the next.
@@ -11,6 +11,10 @@ The optimizer that `prepare` returns does not update the model itself. It calls 
 The *coordinator* is the run's central process. It assigns the batches, each under an id called a *grant*. If this
 worker is unresponsive for too long, it *times out*, and its batches are reassigned. Its step is then discarded, and it
 rejoins the run. A model's *version* is the number of updates in its weights, whichever workers have made them.
+
+The `context` holds the other parts of the worker. Its `in_flight` knows which batches a gradient comes from, its
+`client` talks to the coordinator, and its `meter` times the steps for the log. The global `pace` keeps the script's
+learning rate schedulers in line with the epoch, however many of the batches this worker takes.
 """
 
 from __future__ import annotations
@@ -61,15 +65,16 @@ class Stepper:
     Attributes:
         count: The steps of all optimizers so far, including discarded ones.
         expected: The length of training, which each contribution carries.
-        windows: For each optimizer, its parameters, and the accumulated gradients and clip limits of its next step.
+        windows: For each optimizer, its parameters, sparse embedding `tables`, and what its next step has so far:
+            the clip limits, and the mean and total `weight` of the accumulated gradients. That weight is 0 if none are.
         optimizers: The script's optimizers, or none if their learning rates must not be read.
-        is_accumulating: Whether the script is inside `with worker.accumulate():`.
-        is_due: False during a micro-batch that only accumulates.
+        is_in_accumulate: Whether the script is inside `with worker.accumulate():`, for any micro-batch.
+        is_last_micro_batch: Whether a step now updates the model. Outside `worker.accumulate()`, it always does.
         clipper: Records the script's clipping calls in the windows, so that they apply to the averaged gradient.
         scaler: Scales the loss if the job's precision is fp16.
         stats_guard: Keeps non-finite batches out of running statistics, if the job skips such batches.
         statistics: Exchanges the statistics of `SyncBatchNorm` layers with the other workers.
-        checks: Warn about mistakes in the script.
+        checks: Watch the script for mistakes, and report them.
         observers: Called before each exchange or accumulation with the optimizer's index, the weight and `skipped`.
     """
 
@@ -81,8 +86,8 @@ class Stepper:
         self.expected = ExpectedLength()
         self.windows: list[Window] = []
         self.optimizers: list[Optimizer] = []
-        self.is_accumulating = False
-        self.is_due = True
+        self.is_in_accumulate = False
+        self.is_last_micro_batch = True
         self.clipper = Clipper(self.windows, accumulates=self._job.accumulate > 1)
         self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
         self.stats_guard: RunningStatsGuard | None = None
@@ -93,10 +98,10 @@ class Stepper:
         """The micro-batches of the current step so far."""
         self._examples: dict[int, float] = {}
         """The rows of the dataset in each optimizer's step, including its earlier micro-batches."""
-        self._version: int | None = None
+        self._last_step_version: int | None = None
         """The run's version after this worker's last step."""
-        self._final_steps: set[int] = set()
-        """The optimizers that may step once more after training stopped at another optimizer's step."""
+        self._may_step_after_stop: set[int] = set()
+        """If training stops at a GAN's discriminator step, for example, the generator may still make its own."""
 
     def _loss_scale(self) -> float:
         return 1.0 if self.scaler is None else self.scaler.scale
@@ -112,65 +117,71 @@ class Stepper:
             Stopped: Training has ended before this step's batch.
         """
         context = self._context
-        self.checks.check_unused_settings(self.is_accumulating)
-        context.check_position_known()
+        self.checks.check_unused_settings(self.is_in_accumulate)
+        context.check_position_known()  # Checkpoints must be able to record where the script's loop stands.
         context.state.check_pruning()
-        context.loops.on_step(is_complete=self.is_due)
-        if self._version is None:
-            self._version = context.exchange.version
+        context.loops.on_step(is_complete=self.is_last_micro_batch)
+        if self._last_step_version is None:
+            self._last_step_version = context.exchange.version
         if self.scaler is not None:
             skipped |= self.scaler.must_skip(self.windows[optimizer_index])
         self.checks.count_attempt(has_overflowed=skipped)
         context.exchange.wait()  # The previous step's weights may still be arriving.
 
         contribute = functools.partial(self._contribute, optimizer_index, skipped)
-        is_lost = self._in_flight.grants.is_step_lost(optimizer_index)
-        has_completed = context.client.try_or_rejoin(contribute, is_stale=is_lost)
+        were_batches_reassigned = self._in_flight.grants.is_step_lost(optimizer_index)
+        has_completed = context.client.try_or_rejoin(contribute, is_stale=were_batches_reassigned)
         if not has_completed:
             self._discard(optimizer_index)
-        elif context.loader is None:  # A prepared loader raises an interrupt between batches instead.
+        elif context.loader is None:  # A prepared loader raises Ctrl-C between batches instead.
             context.client.raise_if_interrupted()
 
     def _contribute(self, optimizer_index: int, skipped: bool) -> None:
         """Weigh the gradient. Accumulate it, or exchange it and finish the step."""
         context = self._context
         self._raise_if_stopped(optimizer_index)
-        context.meter.computed(slow=self._job.slow.get(context.rank, 1.0))
+        emulated_slowdown = self._job.slow.get(context.rank, 1.0)
+        context.meter.computed(slow=emulated_slowdown)  # This stops the clock of the batch's computation.
         weight = self._weigh(optimizer_index, skipped)
         for observe in self.observers:
             observe(optimizer_index, weight, skipped)
 
         contribution = self._build_contribution(optimizer_index, weight)
         if contribution is None:
-            context.meter.ready()
-            return
+            context.meter.ready()  # This starts the clock of the next micro-batch.
+        else:
+            self._update_model(optimizer_index, contribution, micro_batch_weight=weight)
+
+    def _update_model(self, optimizer_index: int, contribution: Contribution, micro_batch_weight: float) -> None:
+        """Exchange the contribution, and finish the step. `micro_batch_weight` is that of the last micro-batch."""
+        context = self._context
         window = self.windows[optimizer_index]
+        joint_clip = window.joint  # It is set if the script has clipped by a norm that includes other gradients.
         if contribution.weight > 0:
             self.checks.record_settings(optimizer_index)
-        joint_clip = window.joint
-        if joint_clip is not None and contribution.weight > 0:
-            contribution = self._add_co_clipped(contribution, joint_clip, window, weight)
+            if joint_clip is not None:
+                contribution = self._add_co_clipped(contribution, joint_clip, window, micro_batch_weight)
 
         context.meter.set_activity("sending", self.count)
         read_version = context.exchange.version
         was_stopped = self._in_flight.stopped
         result = self._exchange(contribution)
         if joint_clip is not None:
-            joint_clip.finish(window, result.norm)
-            # That has scaled the other optimizers' gradients, which must not count as the script's edit.
+            joint_clip.finish(window, result.norm)  # This clips those other gradients by the norm of the average.
+            # The check for gradients that the script has edited must not blame it for that.
             self.checks.local_gradients.forget()
         if self.stats_guard is not None:
             self.stats_guard.snapshot()
-        if result.stop and not was_stopped:
-            self._final_steps = set(range(len(self.windows))) - {optimizer_index}
+        if result.stop and not was_stopped:  # Training ends with this step.
+            self._may_step_after_stop = set(range(len(self.windows))) - {optimizer_index}
         self._finish_step(optimizer_index, contribution.weight, read_version, result)
 
     def _raise_if_stopped(self, optimizer_index: int) -> None:
         """Raise Stopped if training has ended, unless this step completes work that the loop had begun."""
         has_ended = self._in_flight.stopped and not self._in_flight.has_pending_work
-        if has_ended and optimizer_index not in self._final_steps:
+        if has_ended and optimizer_index not in self._may_step_after_stop:
             raise Stopped
-        self._final_steps.discard(optimizer_index)
+        self._may_step_after_stop.discard(optimizer_index)
 
     def _weigh(self, optimizer_index: int, skipped: bool) -> float:
         """Return the weight of the gradients in `.grad`, and count their examples for the log."""
@@ -181,7 +192,7 @@ class Stepper:
         self.statistics.on_weight(weight)
 
         examples = self._in_flight.weigher.step_examples if weight else 0.0
-        has_earlier_micro_batches = self.is_accumulating and self.windows[optimizer_index].weight
+        has_earlier_micro_batches = self.is_in_accumulate and self.windows[optimizer_index].weight
         if has_earlier_micro_batches:
             examples += self._examples.get(optimizer_index, 0.0)
         self._examples[optimizer_index] = examples
@@ -192,15 +203,15 @@ class Stepper:
         context = self._context
         window = self.windows[optimizer_index]
         gradients = None  # The exchange then reads `.grad`.
-        if self.is_accumulating and not self.is_due:
+        if self.is_in_accumulate and not self.is_last_micro_batch:
             window.accumulate(weight)
             return None
-        if self.is_accumulating and window.weight:
+        if self.is_in_accumulate and window.weight:
             window.accumulate(weight)
-            gradients, weight = window.close()
+            gradients, weight = window.close()  # These are the mean and the total of all micro-batches.
 
         sparse_rows = window.tables.take() if weight > 0 else ()
-        fingerprint = self.checks.fingerprint
+        fingerprint = self.checks.fingerprint  # Equal hashes of the inputs reveal workers that have the same data.
         inputs_hash = "" if fingerprint is None else fingerprint.take()
         # A worker that has joined late has made fewer steps than the run, whose progress the epoch shows.
         steps_done = max(context.exchange.steps[optimizer_index], context.epoch * self.expected.steps_per_epoch)
@@ -237,6 +248,7 @@ class Stepper:
         if self.stats_guard is not None:
             self.stats_guard.restore_non_finite()
         self.checks.check_masks()
+        # With `shares_steps`, each update is the average of all workers, unlike in asynchronous training or local SGD.
         averages_buffers = contribution.weight > 0 and self._context.shares_steps
         with self.checks.buffers.averaging() if averages_buffers else contextlib.nullcontext():
             return self._context.exchange.contribute(contribution)
@@ -249,9 +261,9 @@ class Stepper:
             self._context.client.send(m.ReturnBatches(grants))
         self.windows[optimizer_index].tables.clear()
         exchange.discard(optimizer_index)
-        # If no other worker has made this step meanwhile, the loop repeats it. Its schedulers must not advance twice.
-        if self._repeats_batches and exchange.version == self._version:
-            pace.retract()
+        # If no other worker has made this step meanwhile, the loop repeats it.
+        if self._repeats_batches and exchange.version == self._last_step_version:
+            pace.retract()  # The schedulers must not advance twice for the same batches.
         result = StepResult(stop=self._in_flight.stopped, discarded=True)
         self._finish_step(optimizer_index, weight=0.0, read_version=exchange.version, result=result)
 
@@ -259,18 +271,18 @@ class Stepper:
     def _repeats_batches(self) -> bool:
         """Whether the loop gets the batches of a discarded step again, unless other workers take them."""
         loader = self._context.loader
-        is_dispatched = loader is not None and isinstance(loader.source, DispatchedSource)
-        return is_dispatched and len(self.windows) == 1 and not self._context.exchange.steps_locally
+        coordinator_assigns_batches = loader is not None and isinstance(loader.source, DispatchedSource)
+        return coordinator_assigns_batches and len(self.windows) == 1 and not self._context.exchange.steps_locally
 
     def _finish_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
         """Reset, log, check and count a step whose gradient was computed on the weights of `read_version`."""
         exchange = self._context.exchange
         window = self.windows[optimizer_index]
         optimizer = self.optimizers[optimizer_index] if self.optimizers else None
-        # This depends on the step's clipping, which is reset next.
+        # Whether a summed loss, instead of a mean, deserves a warning depends on the clipping, which is reset next.
         is_sum_harmless = self.checks.is_summed_loss_harmless(optimizer, window, self.clipper)
         window.clear(result.norm)
-        self.clipper.is_immediate = False
+        self.clipper.is_immediate = False  # See `before_backward`.
         self.checks.check_schedule(optimizer_index)
         self._in_flight.grants.clear_used()
         self._in_flight.stopped |= result.stop
@@ -279,7 +291,7 @@ class Stepper:
         self.checks.after_step(optimizer_index, window, weight, is_sum_harmless)
 
         self.count += 1
-        self._version = exchange.version
+        self._last_step_version = exchange.version
         pace.on_step()
         exchange.steps[optimizer_index] += 1
 
@@ -312,30 +324,31 @@ class Stepper:
         """Surround one micro-batch, for `with worker.accumulate():`.
 
         The script calls `optimizer.step()` in every such block. That updates the model only in each `job.accumulate`-th
-        block, and at the loader's last batch.
+        block, and at the loader's last batch. With `accumulate = 2` and five batches, blocks 2, 4 and 5 update it.
         """
         self._micro_batches += 1
-        self.is_due = self._micro_batches >= self._job.accumulate or self._in_flight.is_last
-        self.is_accumulating = True
+        self.is_last_micro_batch = self._micro_batches >= self._job.accumulate or self._in_flight.is_last
+        self.is_in_accumulate = True
         try:
             yield
-            if self.is_due:
-                self._close_windows()  # The script may have skipped the last micro-batch, and with it the step.
+            if self.is_last_micro_batch:
+                # The script may have skipped the last micro-batch, and with it the step.
+                self._step_open_windows()
         finally:
-            if self.is_due:
+            if self.is_last_micro_batch:
                 self._micro_batches = 0
-            self._in_flight.is_in_window = not self.is_due
-            self.is_accumulating = False
-            self.is_due = True
+            self._in_flight.is_in_window = not self.is_last_micro_batch
+            self.is_in_accumulate = False
+            self.is_last_micro_batch = True
 
-    def _close_windows(self) -> None:
+    def _step_open_windows(self) -> None:
         """Step each optimizer that still has accumulated gradients, as if this were the last micro-batch."""
-        self.is_accumulating = True
-        self.is_due = True
+        self.is_in_accumulate = True
+        self.is_last_micro_batch = True
         for optimizer_index, window in enumerate(self.windows):
             if window.weight:
                 self.step(optimizer_index)
-        self.is_accumulating = False
+        self.is_in_accumulate = False
         self._micro_batches = 0
         self._in_flight.is_in_window = False
 
@@ -374,14 +387,15 @@ class Stepper:
 
     def end_epoch(self) -> None:
         """Send everything that the other workers would wait for."""
-        self._close_windows()
+        self._step_open_windows()
         self.flush()
 
     def flush(self) -> None:
         """Send the updates that this worker has made alone since its last exchange, if the job uses local SGD."""
 
         def send() -> None:
-            if self._context.exchange.flush():
+            has_training_ended = self._context.exchange.flush()
+            if has_training_ended:
                 self._in_flight.stopped = True
 
         self._context.client.try_or_rejoin(send)
@@ -392,9 +406,9 @@ class Stepper:
 
         The loader calls this at the end of an epoch, when the model has all the updates of the other workers.
         """
-        if not self._context.shares_steps or self._version is None:
+        if not self._context.shares_steps or self._last_step_version is None:
             return
-        if self._context.exchange.version > self._version:
+        if self._context.exchange.version > self._last_step_version:
             self.checks.on_missed_step()
 
     def rejoin(self) -> None:

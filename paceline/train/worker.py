@@ -239,7 +239,7 @@ class Worker(BaseWorker):
 
     def average_gradients(self) -> None:
         model, stepper = self._prepared_model("average_gradients"), self._stepper
-        if stepper.is_accumulating or any(window.tables for window in stepper.windows):
+        if stepper.is_in_accumulate or any(window.tables for window in stepper.windows):
             what = "average_gradients() cannot reach the gradients of worker.accumulate() or of sparse tables"
             raise ModelError(what, "accumulate in .grad, and call it before the step; use nn.Embedding")
         stepper.checks.local_gradients.is_active = False

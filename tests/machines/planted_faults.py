@@ -10,7 +10,7 @@ import itertools
 from paceline.parallel.divided import passes
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.link_sum import LinkSum
-from paceline.split_worker.loop import clipping
+from paceline.split_worker.loop import clipping, immediate_clipping
 
 
 def _scale_terms(patch, factor_of):
@@ -81,7 +81,8 @@ def stale_bucket(patch=setattr):
 
 def missing_clip(patch=setattr):
     """Clipping returns the right norm, and leaves the gradients as they are."""
-    patch(clipping, "clip_", lambda *_, **__: None)
+    for module in (clipping, immediate_clipping):
+        patch(module, "clip_", lambda *_, **__: None)
 
 
 FAULTS = {

@@ -7,6 +7,12 @@ that travels as one message, and a *manifest* tells the peers that a machine's t
 
 In each step, `gradients.py` runs every backward pass inside `collecting`. Once the script reads a gradient, clips or
 steps, it calls the base class's `finish` on every machine. That calls `_totals`, and adds the result to `.grad`.
+
+With leaves a, b and c, one machine's messages to a peer may be:
+
+    last backward pass:   bucket {c, b}, bucket {a}
+    one more pass:        bucket {b}                  It replaces the first term of b.
+    `finish`:             manifest: 3 buckets, with terms of a, b and c
 """
 
 from __future__ import annotations
@@ -62,13 +68,16 @@ class LinkSum(GradientSum):
     pass follows after all, its terms replace those, so a wrong guess costs traffic and never changes a bit of the
     result.
 
+    The base class keeps `_leaves` and this machine's `_terms`, both by index. Inside its `adding`, each leaf's `.grad`
+    is the term, so that autograd accumulates into it. Its `busy_s` is the time spent on sending during passes.
+
     Args:
-        channel: Provides the mesh of the machines.
+        channel: Provides the *mesh*, whose `post` queues a message for a peer and whose `take` waits for one.
         topic: Names this sum's messages, which keeps them apart from those of other sums.
 
     Attributes:
         coder: Turns the buckets into messages, and may compress them.
-        meter: Times the buckets on the links, once it is turned on.
+        meter: Posts buckets through the mesh, and times them on the links once it is turned on.
     """
 
     _channel: LinkChannel
@@ -84,8 +93,8 @@ class LinkSum(GradientSum):
         """The manifests that have arrived for the current sum, by peer."""
         self._sent: set[int] = set()
         """The leaves whose current term the peers have been sent."""
-        self._unannounced_buckets = 0
-        """The buckets since the last manifest. The peers must also take those of a discarded sum off their queues."""
+        self._early_buckets = 0
+        """The buckets sent since the last manifest. `discard` keeps the count, as the peers must still take them."""
 
     @contextlib.contextmanager
     def collecting(self, leaves: Mapping[int, Tensor], is_last: bool = False) -> Iterator[None]:
@@ -118,7 +127,8 @@ class LinkSum(GradientSum):
 
     def include(self, leaves: Mapping[int, Tensor]) -> None:
         """Name leaves for which any rank may have terms. The first call after `finish` or `discard` begins a sum."""
-        if not self._leaves:
+        begins_sum = not self._leaves
+        if begins_sum:
             self.coder.begin(leaves)
         super().include(leaves)
 
@@ -131,6 +141,7 @@ class LinkSum(GradientSum):
         return False
 
     def discard(self) -> None:
+        """Forget the current sum, because it is finished or no longer wanted."""
         super().discard()
         self.coder.discard()
         self._sent = set()
@@ -155,7 +166,7 @@ class LinkSum(GradientSum):
             totals = self._add_whole_terms(terms, passes)
         elif self._mesh.size > 2:
             totals = self._all_gather(self._reduce_scatter(terms, passes))
-        else:
+        else:  # This machine is alone.
             totals = terms
         self.coder.finish()
 
@@ -168,7 +179,7 @@ class LinkSum(GradientSum):
     # Sending ----------------------------------------------------------------------------------------------------------
 
     def _schedule(self, tensors: Iterable[Tensor]) -> BucketSchedule:
-        """Plan where the buckets end. A message holds one slice of a bucket, so the minimum grows with the slices."""
+        """Plan where the buckets end, so that no message is tiny. Four machines cut a bucket into four slices."""
         slices = self._mesh.size if self._mesh.size > 2 else 1
         return BucketSchedule(tensors, min_bytes=EARLY_BYTES * slices)
 
@@ -201,7 +212,7 @@ class LinkSum(GradientSum):
             began_s = read_clock(device)
             self._send(bucket)
             self.busy_s += time.perf_counter() - began_s
-            self._unannounced_buckets += 1
+            self._early_buckets += 1
         self._sent.update(terms)
 
     def _send_rest(self, passes: int) -> None:
@@ -212,12 +223,12 @@ class LinkSum(GradientSum):
         buckets = self._buckets(unsent)
         manifest = _Manifest(
             passes=passes,
-            buckets=self._unannounced_buckets + len(buckets),
+            buckets=self._early_buckets + len(buckets),
             dense=[index for index, term in self._terms.items() if not term.is_sparse],
             sparse=[index for index, term in self._terms.items() if term.is_sparse],
             line=program_line(),
         )
-        self._unannounced_buckets = 0
+        self._early_buckets = 0
         for peer in self._mesh.peers:
             self._mesh.post(peer, self._manifest_topic, msgspec.msgpack.encode(manifest))
         for bucket in buckets:
@@ -254,8 +265,8 @@ class LinkSum(GradientSum):
             has_manifest = peer in self._manifests or mesh.has_message(peer, self._manifest_topic)
             return has_manifest or mesh.has_message(peer, self._topic)
 
-        # Only the manifest says how many buckets there are. A link keeps its order, so a bucket that arrives before
-        # the manifest belongs to this sum.
+        # Only the manifest says how many buckets there are, so the first loop takes buckets until it has come, and the
+        # second takes the rest. A link keeps its order, so a bucket ahead of the manifest cannot be of the next sum.
         received = 0
         while True:
             mesh.wait(has_news)
@@ -279,7 +290,7 @@ class LinkSum(GradientSum):
             "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
         )
 
-    def _announced(self, peer: int, received: Mapping[int, Tensor]) -> dict[int, Tensor]:
+    def _only_final_leaves(self, peer: int, received: Mapping[int, Tensor]) -> dict[int, Tensor]:
         """Keep the leaves that the peer's manifest names. It has sent the others for a sum that it then discarded."""
         manifest = self._manifests[peer]
         return {index: received[index] for index in (*manifest.dense, *manifest.sparse)}
@@ -295,16 +306,20 @@ class LinkSum(GradientSum):
             if common:
                 own = [terms[index] for index in common]
                 theirs = [bucket.pop(index).view_as(terms[index]) for index in common]
-                # This rank's terms stay as they are, because the peer may still replace its own.
+                # The sums are new tensors. If the peer replaces a term, this rank's is needed again.
                 sums.update(zip(common, foreach_add(own, theirs), strict=True))
-            # Only the peer has a term for the remaining leaves. Unpacked tensors are views of their message.
+            # Only the peer has a term for the remaining leaves. It is copied, because it is a view of the message.
             for index, term in bucket.items():
                 sums[index] = term.clone()
         # Where the peer has no term, this rank's term is the sum.
-        return terms | self._announced(peer, sums)
+        return terms | self._only_final_leaves(peer, sums)
 
     def _reduce_scatter(self, terms: Mapping[int, Tensor], passes: int) -> dict[int, Tensor]:
-        """Return a flat tensor for each leaf that has a term anywhere. Only this rank's slice of it is the sum."""
+        """Return a flat tensor for each leaf that has a term anywhere. Only this rank's slice of it is the sum.
+
+        If three ranks have the terms [1, 2, 3], [10, 20, 30] and [100, 200, 300], rank 1 returns [10, 222, 30].
+        `_all_gather` then overwrites the other two slices.
+        """
         mesh = self._mesh
         totals = {index: flat(term) for index, term in terms.items()}
 
@@ -318,7 +333,7 @@ class LinkSum(GradientSum):
             common = [index for index in slices if index in sums]
             if common:
                 foreach_add_([sums[index] for index in common], [slices[index] for index in common])
-            sums = slices | sums  # The first slice of a leaf starts its sum, and later ones are added to it in place.
+            sums = slices | sums  # A leaf that has no sum yet starts it with this slice.
 
         for index, summed_slice in sums.items():
             if index not in totals:  # Only other ranks have a term.
@@ -331,7 +346,7 @@ class LinkSum(GradientSum):
         latest: dict[int, Tensor] = {}
         for bucket in self._receive(peer, passes):
             latest.update(bucket)
-        return self._announced(peer, latest)
+        return self._only_final_leaves(peer, latest)
 
     def _all_gather(self, totals: dict[int, Tensor]) -> dict[int, Tensor]:
         """Send this rank's slices of the flat sums to all, and fill in those of the others."""

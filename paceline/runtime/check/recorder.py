@@ -101,7 +101,11 @@ class Recorder:
             call.obstacle = "a GradScaler skipped a step, which each worker decides alone; try a lower init_scale"
         if not self._has_backward and any(each.grad is not None for each in self._probe.parameters.values()):
             call.obstacle = "the gradients do not come from backward(), as with Keras or torch.autograd.grad"
-        is_plain = not (call.clips or hasattr(optimizer, "found_inf")) and self._stepper.is_due and not optimizer_index
+        is_plain = (
+            not (call.clips or hasattr(optimizer, "found_inf"))
+            and self._stepper.is_last_micro_batch
+            and not optimizer_index
+        )
         if self._probe.tables and not is_plain:
             call.obstacle = "plain PyTorch cannot clip, scale, accumulate or alternate the gradients of sparse tables"
         if self._with_gradients:
@@ -109,12 +113,12 @@ class Recorder:
         # The script's hooks may edit weights.
         step_post_hooks(optimizer).move_to_end(self._hooks[optimizer_index].id)
         self._version = self._worker.version
-        if self._stepper.is_due and 0 < self._suspend_at <= self._version + 1:
+        if self._stepper.is_last_micro_batch and 0 < self._suspend_at <= self._version + 1:
             self._suspend_at = 0
             self._context.client.suspend()  # It arrives before the gradient, so the saved step never varies.
 
     def _after_step(self, *_: Any) -> None:
-        if self._stepper.is_due:
+        if self._stepper.is_last_micro_batch:
             self._context.exchange.wait()
             step, self._attempts = self._worker.version, self._attempts + 1
             if step == self._version:

@@ -8,6 +8,9 @@ report with a `Release` message, the *receipt*.
 `SplitExchange` in `worker.py` creates a `MachinesExchange` on every machine, but calls it only on the leader:
 `resume_from` if the run resumes, `join` in `prepare()`, and then `contribute` in each `optimizer.step()`. Meanwhile,
 the other machines run the functions that the leader names through `Commands`.
+
+A resumed run starts the script from the top, and *replays* it up to the checkpoint's position without training. The
+checkpoint is loaded twice: in `join`, and again in `finish_replay`, because the replayed code may edit the weights.
 """
 
 from __future__ import annotations
@@ -60,35 +63,39 @@ class MachinesExchange(Exchange):
         self._shards = whole.shards
         self.files = StageFiles(job, client, whole, commands)
         self._step_all = commands.register_one_way("step", whole.shards.step)
-        """Runs `RankShards.step` on all machines without waiting for them. It returns a list of the leader's result."""
+        """Makes each machine clip and step its tensors. It returns only the leader's result, as a list of one."""
         self._saved: SavedModel | None = None
         """The checkpoint that is being resumed, until `finish_replay`."""
         self._has_joined = False
 
         # A leader that has joined the run reaches the coordinator through a tunnel in the machines' links. It hides
-        # that latency: it steps before the receipt has come, prefetches batches, and may send several reports at once.
+        # that latency by *running ahead*: it steps before the receipt has come.
         runs_ahead = client.is_tunnelled
         every_updates, _, saves_each_update = job.saves
-        saves_every = 1 if saves_each_update else every_updates
+        saves_every = 1 if saves_each_update else every_updates  # A step that is saved must wait for its receipt.
         self._reports = StepReports(client.protocol, runs_ahead=runs_ahead, saves_every=saves_every)
-        client.protocol.is_remote = runs_ahead
-        client.outbox.may_hold = runs_ahead
-        # A receipt may thus arrive while the leader waits for another message.
+        client.protocol.is_remote = runs_ahead  # The leader then asks for batches before it needs them.
+        client.outbox.may_hold = runs_ahead  # Several reports may then travel together.
+        # A late receipt may arrive while the leader waits for another message.
         client.request_handlers[m.Release] = self._reports.on_release
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        """Report the step, and let all machines make it. A contribution without weight changes no parameter."""
+        """Report the step, and let all machines make it.
+
+        The `contribution` only describes the step. Its `weight` counts the examples or tokens, and with 0 no parameter
+        changes. Its `grants` are the ids under which the coordinator has assigned the batches.
+        """
         optimizer_index = contribution.part
-        self._meter.sent()
+        self._meter.sent()  # The leader counts as waiting from here until `released`.
         sent_s = time.perf_counter()
-        report = self._reports.report(
+        reporting = self._reports.report(
             optimizer_index,
             step=self.steps[optimizer_index],
             weight=contribution.weight,
             grants=contribution.grants,
             examples=contribution.examples,
         )
-        self._client.run(report)  # It waits for the receipt only where `StepReports` needs it, as at a checkpoint.
+        self._client.run(reporting)  # This coroutine sends the report, and waits for the receipt if it must.
         self._meter.released()
         self._client.sent_s = sent_s  # The step's log counts the time after this as waiting, and not as sending.
 
@@ -103,21 +110,22 @@ class MachinesExchange(Exchange):
         self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
     ) -> JoinResult:
         """Load the resumed checkpoint, if any, and register with the coordinator. No weights come from the run."""
-        self._register = m.Register(self.spec, data, host=transport.host(), reports_steps=True)
+        self._registration = m.Register(self.spec, data, host=transport.host(), reports_steps=True)
         if self._saved is not None:
             self.files.restore(self._saved)
-        result = self._client.retry(self._enter)
+        result = self._client.retry(self._register_and_wait)
         self._has_joined = True
         return result
 
     def rejoin(self) -> JoinResult | None:
         """Register again after a timeout. Return None if `join` has not finished yet."""
-        return self._enter() if self._has_joined else None
+        return self._register_and_wait() if self._has_joined else None
 
-    def _enter(self) -> JoinResult:
-        """Send the registration, and wait for the `Release` that admits this worker."""
-        self._client.send(self.files.archive.with_digests(self._register))
-        release: m.Release = self._client.wait_for(m.Release, others=True)
+    def _register_and_wait(self) -> JoinResult:
+        """Send the registration, and wait for admission. That is a `Release` too, with the run's update counts."""
+        with_weight_hashes = self.files.archive.with_digests(self._registration)
+        self._client.send(with_weight_hashes)
+        release: m.Release = self._client.wait_for(m.Release, others=True)  # `others` lets Ctrl-C end the wait.
         self._reports.on_release(release)
         return JoinResult.from_message(release)
 
@@ -133,7 +141,7 @@ class MachinesExchange(Exchange):
         return self._shards.optimizers[optimizer_index].state
 
     def refresh(self, now: m.WeightsSent | None = None) -> None:
-        """The machines have the only copy of the weights, so it is always current."""
+        """Do nothing. Other exchanges fetch the latest weights here, but the machines have the only copy."""
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -143,15 +151,15 @@ class MachinesExchange(Exchange):
         return self.files.save(number)
 
     def snapshot(self) -> tuple[ModelWriter, float]:
-        """Return a writer of the model. The 0 says that there are no edits that other workers have yet to see."""
-        return self.files.snapshot(), 0.0
+        """Return a writer of the model, and a hash of the weight edits that other workers have yet to see."""
+        return self.files.snapshot(), 0.0  # There is no other worker.
 
     def resume_from(self, model: Sequence[Path]) -> None:
         """Open the model files of a checkpoint, which `join` and `finish_replay` then load."""
         self._saved = self.files.open(model)
 
     def finish_replay(self) -> None:
-        """Load the checkpoint again once the script has reached its position, which undoes the script's edits."""
+        """Load the checkpoint again, which undoes any edits of the weights by the replayed code."""
         if self._saved is not None:
             self.files.restore(self._saved)
             self._saved = None

@@ -8,6 +8,9 @@ is a position in that list. Each parameter exists as up to three objects, which 
 - `shard.parameter` is what the model computes with. It has the gradient, and may be a DTensor.
 - `RankShards.parameters[index]` is a plain tensor of this rank's elements. A copy of the script's optimizer steps it.
 
+`split.spec` describes the unsplit model, and `spec.tensors[index]` has a parameter's shape, optimizer and param group.
+Parameters can move to other ranks during a run, as when a pipeline rebalances its stages.
+
 `SplitExchange` in `worker.py` creates one `RankShards` in `prepare()`. In each `optimizer.step()`, every rank calls
 `refresh`, `check_identity` and `first_nonfinite`, and then `step` inside `with_gradients`.
 """
@@ -88,16 +91,17 @@ class RankShards:
             parent.register_parameter(attribute, own)
         self._buffer_owners = [parent_module(self._module, buffer.name) for buffer in split.buffers]
 
-        self._aliases = [self._watch(shard.parameter) for shard in split.shards]
+        self._aliases = [self._new_alias(shard.parameter) for shard in split.shards]
+        """For each parameter, an object that counts the script's writes through `.data`."""
         self._stamps = self._read_stamps(range(len(self.parameters)))
-        """Each parameter's write stamp when it was last followed. A different one means that the script has written."""
+        """Each parameter's address and write counters as last seen. Others mean that the script has written to it."""
         self._flags: list[tuple[torch.dtype, bool]] = []
         """Each parameter's dtype and `requires_grad` at the last `refresh`."""
         self._is_identity_checked = False
         self._follow_script()
         self._build_replica()
-        if split.shared is not None:
-            split.shared.moves.on_released = self._free_emptied
+        if split.shared is not None:  # The ranks are machines or a pipeline, between which parameters can move.
+            split.shared.moves.on_released = self._free_departing
 
     def _take_over_state(self) -> None:
         """Move any state that the script's optimizers already have to their copies."""
@@ -139,16 +143,17 @@ class RankShards:
     def _read_regions(self) -> list[object]:
         return list(map(_regions_of, [*self.split.shards, *self.split.buffers]))
 
-    def _free_emptied(self) -> None:
+    def _free_departing(self) -> None:
         """Let go of the weights that are leaving this rank, whose plain tensors and aliases would keep their memory.
 
         This cannot wait for `refresh`, because the weights that take their place arrive before it.
         """
         for index, (shard, own) in enumerate(zip(self.split.shards, self.parameters, strict=True)):
-            if own.numel() and not shard.parameter.numel():
+            has_left = own.numel() and not shard.parameter.numel()
+            if has_left:
                 own.data = own.new_empty(0)
                 self._stamps[index] = ()
-                self._aliases[index] = self._watch(shard.parameter)
+                self._aliases[index] = self._new_alias(shard.parameter)
 
     def _follow_script(self) -> None:
         """Bring the plain tensors and the optimizers' copies up to date with the script's objects."""
@@ -181,7 +186,7 @@ class RankShards:
             if has_new_address:
                 shard = self.split.shards[index]
                 self.parameters[index].data = self._local(shard)
-                self._aliases[index] = self._watch(shard.parameter)
+                self._aliases[index] = self._new_alias(shard.parameter)
                 self._is_identity_checked = False
             # `replica` finds edits by the plain tensor's version counter, which the script's write has not raised.
             torch.autograd.graph.increment_version(self.parameters[index])
@@ -196,14 +201,15 @@ class RankShards:
         tensors = tuple(replace(tensor, shape=shapes[tensor.name]) for tensor in split.spec.tensors)
         buffers = tuple(replace(buffer, shape=shapes[buffer.name]) for buffer in split.spec.buffers)
         spec = replace(split.spec, tensors=tensors, buffers=buffers)
-        self.replica = Replica(self._module, lay_out(spec, 1), spec)
+        layout = lay_out(spec, shards=1)  # A layout spreads a model over parameter servers, here over a single one.
+        self.replica = Replica(self._module, layout, spec)
 
     def _local(self, shard: TensorShard) -> Tensor:
         """Return this rank's elements of a tensor, which may be none."""
         return shard.value if shard.is_held else torch.empty(0, dtype=shard.dtype, device=self.mesh.device)
 
     @staticmethod
-    def _watch(parameter: Tensor) -> dirty_tracking.Alias:
+    def _new_alias(parameter: Tensor) -> dirty_tracking.Alias:
         """Return a new alias, which counts the writes through `parameter.data` that `_version` misses.
 
         The caller must keep it, because the registry holds it only weakly.
@@ -287,7 +293,8 @@ class RankShards:
                 for key, value in self.state(index).items():
                     if isinstance(value, Tensor) and value.device.type == self.mesh.device.type:
                         tensors[f"{index} {key}"] = value
-        return sum(each.nbytes for each in scratch.without_files(tensors).values())
+        in_memory = scratch.without_files(tensors)  # A tensor that maps a file takes no memory of its own.
+        return sum(each.nbytes for each in in_memory.values())
 
     def set_state(self, index: int, state: State) -> None:
         """Replace a parameter's optimizer state. Of tensors with the whole shape, keep this rank's elements."""
@@ -315,9 +322,10 @@ class RankShards:
     @contextlib.contextmanager
     def with_gradients(self, optimizer_index: int) -> Iterator[None]:
         """Give the plain tensors the script's gradients. They last for this block only, so `zero_grad` frees them."""
-        indices = self._trained[optimizer_index]
-        for shard, gradient in local_gradients(indices).items():
-            self.parameters[indices[shard]].grad = gradient if gradient.layout is torch.strided else gradient.to_dense()
+        index_by_shard = self._trained[optimizer_index]
+        for shard, gradient in local_gradients(index_by_shard).items():
+            own = self.parameters[index_by_shard[shard]]
+            own.grad = gradient if gradient.layout is torch.strided else gradient.to_dense()
         try:
             yield
         finally:
@@ -327,11 +335,12 @@ class RankShards:
     def first_nonfinite(self, optimizer_index: int) -> str | None:
         """Return the name of a local gradient that is not finite, or None. Call this outside `with_gradients`."""
         gradients = local_gradients(self._trained[optimizer_index])
-        if self.split.finite_gradients.check(list(gradients.values())):
+        are_all_finite = self.split.finite_gradients.check(list(gradients.values()))
+        if are_all_finite:
             return None
         # Only a step with a bad gradient pays for finding its name.
         with self.with_gradients(optimizer_index):
-            return self.replica.first_nonfinite(None, optimizer_index)
+            return self.replica.first_nonfinite(optimizer_index=optimizer_index)
 
     @torch.no_grad()
     def step(self, optimizer_index: int, max_norm: float | None, max_value: float | None) -> float | None:

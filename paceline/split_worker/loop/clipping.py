@@ -5,11 +5,9 @@ its relatives to a *clipper*, which `preparation.py` creates. The script makes t
 `backward()` and `optimizer.step()`. A *shard* (`ParameterShard`) stands for one parameter. Every rank has the same list
 of shards, and holds all, some or none of the elements of each. A *worker* is one model replica with all of its ranks.
 
-- `ImmediateClipper` serves PyTorch's functions if the run has one worker, as is usual with `machines`. It changes
-  `.grad` at once.
-- `SplitClipper` serves them if there are several workers, and always serves `worker.clip_grad_norm_`. It records the
-  limit, which the step then applies to the workers' average gradient.
-- `SplitJointClip` is such a recorded limit for a norm that spans several optimizers.
+With several workers, the limit must apply to their average gradient, which exists only in `optimizer.step()`.
+`SplitClipper` therefore measures the norm, and only records the limit for that step. `worker.clip_grad_norm_` always
+goes this way. In a run of one worker, PyTorch's functions use the subclass in `immediate_clipping.py` instead.
 """
 
 from __future__ import annotations
@@ -26,8 +24,6 @@ from torch import Tensor, nn
 from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import clip_
 from paceline.job import Job
-from paceline.model.gradient_norms import norms_of
-from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.shards import ParameterShard, local_gradients, to_local
 from paceline.parallel.split_model import SplitModel, total_norm
 from paceline.parallel.whole.parameter import WholeGradient
@@ -43,7 +39,7 @@ class ClipReport(Struct, array_like=True):
     Attributes:
         is_listed: For each shard of the model, a byte that says whether this rank's script has passed it to the call.
         has_gradient: For each shard, a byte that says whether this rank holds a gradient of it.
-        norms: The norms of the listed gradients that this rank counts. Of replicas, only one rank counts each.
+        norms: The norms of the listed gradients that this rank counts. If several hold the same, only one counts it.
     """
 
     is_listed: bytes
@@ -58,67 +54,15 @@ class _Selection(NamedTuple):
     norm: float | None
 
 
-class _ReplicaNorm(Struct, array_like=True):
-    """The last machine's norm, or None if its call leaves out a gradient. `is_double` selects the dtype of the norm."""
-
-    value: float | None
-    is_double: bool
-
-
-class SplitJointClip(JointClip):
-    """A recorded limit on a norm over several optimizers, or over parameters that no optimizer trains.
-
-    The `step()` of the first of those optimizers calls `gather`, and afterwards the base class's `finish`, which scales
-    the remaining gradients. The norm is that of this worker's own gradients, so no gradient is sent along.
-
-    Args:
-        windows: The accumulation windows of the optimizers whose gradients count. Each optimizer has one.
-        untrained: The other parameters whose gradients count, by name.
-        split: The model.
-    """
-
-    def __init__(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor], split: SplitModel) -> None:
-        super().__init__(windows, untrained)
-        self._split = split
-        self._untrained_names = set(untrained)
-        """The same on all ranks. The base class's `_untrained` has only the gradients that this rank holds."""
-
-    def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
-        """Return whether the norm is measured over exactly these gradients."""
-        return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
-
-    @torch.no_grad()
-    def gather(
-        self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
-    ) -> dict[str, Tensor] | None:
-        """Measure the norm over all ranks, and clip the gradients of `first`, the optimizer that is about to step."""
-        split = self._split
-        own = {name: parameter.grad for name, parameter in first.parameters.items() if parameter.grad is not None}
-        gradients = own | self._others(first, weight)
-
-        # Elements that several ranks hold count only on the first of those, their primary.
-        counted = [shard for shard in split.shards if shard.is_primary and shard.name in gradients]
-        rank_norm = math.hypot(*(float(to_local(gradients[shard.name]).norm()) for shard in counted))
-        self._own_norm = math.hypot(*split.mesh.all_gather("clipping", rank_norm))
-
-        # `finish` scales every target that has a limit, and this rank may lack an untrained parameter's gradient.
-        self.limits = {
-            target: limit
-            for target, limit in self.limits.items()
-            if target in self.windows or target in self._untrained
-        }
-        _scale(split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
-        return {}
-
-
 class SplitClipper(Clipper):
     """Records limits for the averaged gradient, like its base class, but measures and scales across the ranks.
 
-    All ranks must make each call, because it is a collective. The parameters that the ranks pass may differ, and the
-    call then covers those that any rank has passed.
+    All ranks must make each call, because it is a collective. The parameters that a rank passes are *listed* there, and
+    those that any rank has listed are *selected*. The two differ if the script filters by what a rank holds, as with
+    `p.grad is not None`: one pipeline stage may list only a, and the other only b. Both then select a and b.
 
     Args:
-        windows: The accumulation window of each optimizer, in which the limits are recorded.
+        windows: For each optimizer, the gradients accumulated for its next step, and the limits recorded for it.
         job: The run's settings.
         split: The model.
     """
@@ -133,7 +77,10 @@ class SplitClipper(Clipper):
 
     @using_shards()
     def watch(self, model: nn.Module, is_independent: bool) -> None:
-        """Learn the names of the shards' parameters. Outside `using_shards`, the model would list their stand-ins."""
+        """Learn the parameters' names.
+
+        The model usually lists stand-ins that act as whole tensors. `using_shards` makes it list the real parameters.
+        """
         super().watch(model, is_independent)
 
     # The script's calls -----------------------------------------------------------------------------------------------
@@ -168,6 +115,7 @@ class SplitClipper(Clipper):
         Returns:
             None unless every tensor is the current `.grad` of a different parameter of a split model.
         """
+        # The script sees a split `.grad` as a `WholeGradient`, whose `binding` knows the shard and its latest gradient.
         current = [each for each in gradients if isinstance(each, WholeGradient) and each.binding.gradient is each]
         shards = {each.binding.shard for each in current}
         if not shards or len(shards) != len(gradients):
@@ -178,7 +126,7 @@ class SplitClipper(Clipper):
 
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
         """Clip this rank's gradients now, by the `norm` over all ranks."""
-        _scale(self._select(parameters).shards, max_norm, norm)
+        scale_shards(self._select(parameters).shards, max_norm, norm)
 
     def clamp(self, parameters: list[Tensor], clip_value: float) -> None:
         """Clamp this rank's gradients now."""
@@ -201,12 +149,11 @@ class SplitClipper(Clipper):
     # Agreeing with the other ranks ------------------------------------------------------------------------------------
 
     def _select(self, parameters: Any, norm_type: float | None = None) -> _Selection:
-        """Complete the gradients, and find the shards that any rank has listed. This is a collective.
+        """Find the shards that any rank has listed. This is a collective.
 
-        The ranks' lists can differ, because a filter such as `p.grad is not None` depends on what a rank holds. With a
-        `norm_type`, the same message carries the norms, which usually saves a second collective.
+        With a `norm_type`, the same message carries the norms, which usually saves a second collective.
         """
-        self._split.finish_gradients()
+        self._split.finish_gradients()  # This completes any sums between the ranks. It may be called many times.
         shards = self._split.shards
         listed_here = set(self._listed_shards(parameters))
         gradients = local_gradients(shards)
@@ -221,9 +168,9 @@ class SplitClipper(Clipper):
         reports: list[ClipReport] = self._split.mesh.all_gather("clipping", own, ClipReport)
 
         self._ids_with_gradient = {
-            id(shard.parameter) for report in reports for shard in compress(shards, report.has_gradient)
+            id(shard.parameter) for report in reports for shard in self._flagged(report.has_gradient)
         }
-        selected = {shard for report in reports for shard in compress(shards, report.is_listed)}
+        selected = {shard for report in reports for shard in self._flagged(report.is_listed)}
         norm = None
         if norm_type is not None and all(self._has_all_norms(report, selected) for report in reports):
             norm = total_norm([report.norms for report in reports], norm_type)
@@ -231,16 +178,19 @@ class SplitClipper(Clipper):
 
     def _has_all_norms(self, report: ClipReport, selected: set[ParameterShard]) -> bool:
         """Return whether a rank has itself listed, and so measured, every selected gradient that it holds."""
-        shards = self._split.shards
-        held = selected.intersection(compress(shards, report.has_gradient))
-        return held.issubset(compress(shards, report.is_listed))
+        held = selected.intersection(self._flagged(report.has_gradient))
+        return held.issubset(self._flagged(report.is_listed))
+
+    def _flagged(self, flags: bytes) -> Iterable[ParameterShard]:
+        """Return the shards whose byte is set. Of the shards a, b and c, the bytes 1, 0, 1 give a and c."""
+        return compress(self._split.shards, flags)
 
     def _selected_parameters(self, parameters: Any) -> list[Tensor]:
         return [shard.parameter for shard in self._select(parameters).shards]
 
     def _listed_shards(self, parameters: Any) -> list[ParameterShard]:
         """Return the shards that this rank has listed. Raises ModelError for other tensors that have a gradient."""
-        given = listed(parameters)
+        given = listed(parameters)  # The script may pass one tensor, or an iterator.
         known = self._split.shards_of(given)
         if len(known) < len(given):
             unknown = [parameter for parameter in given if not self._split.shards_of([parameter])]
@@ -254,7 +204,7 @@ class SplitClipper(Clipper):
         shards, norm = self._select(parameters, float(norm_type))
         if norm is None:  # Some rank holds a gradient that only other ranks have listed.
             norm = self._split.gradient_norm(shards, float(norm_type))
-        return shards, _norm_tensor(norm, _has_doubles(shards))
+        return shards, norm_tensor(norm, has_doubles(shards))
 
     def _agree_on_norm(self, norm: Tensor) -> Tensor:
         """Return rank 0's value of a norm that the script has measured itself, so that all ranks scale alike.
@@ -276,93 +226,67 @@ class SplitClipper(Clipper):
         return norm if float(norm) == norms[0] else torch.full_like(norm, norms[0])
 
 
-class ImmediateClipper(SplitClipper):
-    """Clips `.grad` at once, as PyTorch does. That suits a run of one worker, which has no average to wait for."""
+class SplitJointClip(JointClip):
+    """A recorded limit on a norm over several optimizers, or over parameters that no optimizer trains.
 
-    def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
-        """Serve `clip_grad_norm_`."""
-        parameters = listed(parameters)  # An iterator could not be read twice.
-        norm = self._clip_replicas(parameters, max_norm=float(max_norm), norm_type=float(norm_type))
-        if norm is None:
-            shards, norm = self._shards_and_norm(parameters, norm_type)
-            _scale(shards, max_norm, norm)
-        return norm.to(self._split.mesh.device)
+    Say the script clips an encoder and a decoder in one call, and each has its own optimizer. The encoder's `step()`
+    calls `gather`, which measures the norm of both and clips the encoder. It then calls the base class's `finish`,
+    which clips the decoder by the same norm. The inherited `limits` has the limit of each window or untrained name.
 
-    def by_value(self, parameters: Any, clip_value: float) -> None:
-        """Serve `clip_grad_value_`."""
-        self.clamp(parameters, clip_value)
+    Args:
+        windows: The accumulation windows of the optimizers whose gradients count. Each optimizer has one.
+        untrained: The other parameters whose gradients count, by name.
+        split: The model.
+    """
 
-    def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
-        """Serve `clip_grads_with_norm_`."""
-        self.scale(parameters, max_norm, self._agree_on_norm(total_norm))
+    def __init__(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor], split: SplitModel) -> None:
+        super().__init__(windows, untrained)
+        self._split = split
+        self._untrained_names = set(untrained)
+        """The same on all ranks. The base class's `_untrained` has only the gradients that this rank holds."""
 
-    def measure(
-        self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None
-    ) -> Tensor:
-        """Return the norm of these parameters' gradients over all ranks. It is the same number on each."""
-        parameters = listed(parameters)
-        if not must_be_finite:
-            norm = self._clip_replicas(parameters, max_norm=None, norm_type=float(norm_type))
-            if norm is not None:
-                return norm.to(self._split.mesh.device)
-        return super().measure(parameters, norm_type, must_be_finite)
+    def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
+        """Return whether the norm is measured over exactly these gradients."""
+        return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
 
-    def _clip_replicas(self, parameters: list[Tensor], max_norm: float | None, norm_type: float) -> Tensor | None:
-        """Clip without a round trip, if every machine holds all weights and the call covers all gradients.
+    @torch.no_grad()
+    def gather(
+        self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
+    ) -> dict[str, Tensor] | None:
+        """Measure the norm over all ranks, and clip the gradients of `first`, the optimizer that is about to step.
 
-        Each machine could then measure the norm alone. But devices may round it differently, and the replicas would
-        drift apart, so all machines use the norm of the last one. That machine waits for nobody, so its report of the
-        step follows at once. Rank 0 must wait for that report anyway.
-
-        Args:
-            max_norm: The limit, or None to measure only.
-
-        Returns:
-            The norm on the CPU. If this shortcut does not apply, all machines return None and have clipped nothing.
+        The base class returns the gradients that the other workers need for the norm of their average. This class is
+        used only where steps are not averaged, so it returns none. `accumulated` gradients are in `.grad` already.
         """
         split = self._split
-        mesh = split.mesh
-        if not isinstance(mesh, LinkMesh):  # The ranks are not joined machines.
-            return None
-        split.finish_gradients()
-        is_replicated = {len(shard.holders) for shard in split.shards} == {mesh.size}
-        if not is_replicated:
-            return None
+        own = {name: parameter.grad for name, parameter in first.parameters.items() if parameter.grad is not None}
+        gradients = own | self._others(first, weight)  # Those of the other optimizers and the untrained parameters.
 
-        listed_here = set(self._listed_shards(parameters))
-        by_shard = local_gradients(split.shards)
-        gradients = list(by_shard.values())
-        own_norm = None
-        if listed_here.issuperset(by_shard):
-            own_norm = total_norm([norms_of(gradients, norm_type)], norm_type)
+        # Elements that several ranks hold count only on the first of those, their primary.
+        counted = [shard for shard in split.shards if shard.is_primary and shard.name in gradients]
+        rank_norm = math.hypot(*(float(to_local(gradients[shard.name]).norm()) for shard in counted))
+        self._own_norm = math.hypot(*split.mesh.all_gather("clipping", rank_norm))
 
-        # The last machine's list decides for all. If it covers all gradients, so does the union of all lists.
-        own = _ReplicaNorm(value=own_norm, is_double=_has_doubles(listed_here))
-        shared: _ReplicaNorm = mesh.broadcast(own, source=mesh.size - 1, name="clipping", kind=_ReplicaNorm)
-        if shared.value is None:
-            return None
-        norm = _norm_tensor(shared.value, shared.is_double)
-        clip_(gradients, norm, max_norm, if_nan=math.nan)
-
-        # The step checks that the gradients are finite, and need not read them again if that is known. This machine's
-        # own norm proves that they were finite, and a factor between 0 and 1 has left them so.
-        were_finite = own_norm is not None and norm_type > 0 and math.isfinite(own_norm + float(norm))
-        has_safe_factor = max_norm is None or max_norm >= 0
-        if were_finite and has_safe_factor:
-            split.finite_gradients.remember(gradients)
-        return norm
+        # `finish` scales every target that has a limit, and this rank may lack an untrained parameter's gradient.
+        self.limits = {
+            target: limit
+            for target, limit in self.limits.items()
+            if target in self.windows or target in self._untrained
+        }
+        scale_shards(split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
+        return {}
 
 
-def _scale(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:
+def scale_shards(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:
     """Clip this rank's gradients of these shards. As in PyTorch, a norm that is NaN spreads to all of them."""
     clip_(local_gradients(shards).values(), norm, float(max_norm), if_nan=math.nan)
 
 
-def _has_doubles(shards: Iterable[ParameterShard]) -> bool:
+def has_doubles(shards: Iterable[ParameterShard]) -> bool:
     """Return whether any of these parameters has double precision, which their norm then has too."""
     return bool({shard.dtype for shard in shards} & {torch.float64, torch.complex128})
 
 
-def _norm_tensor(norm: float, is_double: bool) -> Tensor:
+def norm_tensor(norm: float, is_double: bool) -> Tensor:
     """Return the norm as a tensor on the CPU, so that computing the clipping factor does not wait for the device."""
     return torch.tensor(norm, dtype=torch.float64 if is_double else torch.float32, device="cpu")

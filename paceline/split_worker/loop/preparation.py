@@ -23,7 +23,8 @@ from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
 from paceline.split_worker.exchange.worker import SplitExchange
 from paceline.split_worker.loop.agreement import can_replace_machine, compare_setups
-from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
+from paceline.split_worker.loop.clipping import SplitClipper
+from paceline.split_worker.loop.immediate_clipping import ImmediateClipper
 from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.split_worker.machines.group import MachineRefused

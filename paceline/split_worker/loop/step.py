@@ -4,11 +4,14 @@ Every rank runs the whole script, so all of them call `SplitStepper.step` togeth
 
 1. shares one `StepReport` from each rank, and checks that the ranks agree;
 2. completes the gradients, of which each rank may so far have only a part;
-3. makes the step of an unsplit worker, `Stepper.step`, which weighs the gradients and has the backend apply them;
+3. makes the step of an unsplit worker, `Stepper.step`, in which the backend, called the *exchange*, applies them;
 4. lets the parts of the model that tune themselves act on the reports. All ranks have the same, so they decide alike.
 
 With the job's `machines` setting, the ranks are machines that may have slow links, so each round trip counts. They
-measure their steps to choose a *way* of sharing the work, such as a pipeline, and to choose how to compress gradients.
+time their steps to choose a *way* of sharing the work, such as a pipeline, and the bits to which they round gradients.
+
+Inside `with worker.accumulate():`, the script calls `step()` for every micro-batch. All but the last call only move
+`.grad` into the optimizer's accumulation *window*.
 """
 
 from __future__ import annotations
@@ -44,11 +47,11 @@ class StepReport(msgspec.Struct, array_like=True):
     Attributes:
         inputs: The hash of the model's first input, or 0 if this step does not compare it.
         is_skipped: Whether a loss scaler has skipped the step.
-        inspection: The check of the hyperparameters and gradients, if the gradients are final already.
+        inspection: A hash of the hyperparameters and the name of any non-finite gradient, if these are known already.
         has_gradients: A byte for each parameter. It saves `model.zero_grad()` a round trip in a pipeline.
-        weight_sample: Hashes of the replicated weights, if they are due for a comparison.
+        weight_sample: Hashes of weights that several ranks hold, if they are due for a comparison.
         times: The times of this step, if the machines are reviewing their way.
-        sum_times: The times of this step's gradient sums, if the machines are choosing their bits.
+        sum_times: The times of this step's gradient sums, if the machines are choosing how to round gradients.
         memory: The memory use of a rank other than the leader, if it is due for the log.
         random_hashes: Hashes of the random generators after the previous step, if they are compared.
         findings: What the rank's pipeline stages have noticed.
@@ -70,13 +73,14 @@ class SplitStepper(Stepper):
     """Makes the same step on all ranks, and checks that they agree.
 
     Attributes:
-        split: This rank's part of the model, which `prepare` sets. Its `mesh` connects the ranks, and its `whole` makes
-            the script's parameters behave like whole tensors. These members are None where they do not apply:
-            `shared` handles the script's calls into a pipeline or into machines, `adaptive` holds the machines' way,
-            `compression` rounds their gradient sums, and `pipeline` runs the stages.
-        frozen_models: The models that `prepare_frozen` has got before `split` exists.
-        repeated_work: Times the script's own code, which every machine repeats. Only the leader of `paceline run` has
-            one.
+        windows: Inherited. Each optimizer's window, whose `weight` is 0 unless it holds accumulated gradients.
+        is_in_accumulate: Inherited. Whether the script is inside `worker.accumulate()`, for any micro-batch.
+        is_last_micro_batch: Inherited. Whether this step updates the model, as all do outside `worker.accumulate()`.
+        count: Inherited. The steps so far.
+        split: This rank's part of the model, which `prepare` sets. Its `mesh` connects the ranks.
+        frozen_models: Models from `worker.prepare_frozen`, which wait here until `prepare` has made `split`.
+        repeated_work: Times the script's own code between steps, which every machine repeats. Only the leader of
+            `paceline run` has one.
     """
 
     split: SplitModel
@@ -95,11 +99,13 @@ class SplitStepper(Stepper):
         """Step an optimizer on all ranks. If a loss scaler has `skipped` the step on one rank, all skip it."""
         repeated_work = self.repeated_work
         ends_iteration = self._ends_iteration(optimizer_index)
+        not_timed_as_script = contextlib.nullcontext() if repeated_work is None else repeated_work.excluding()
         try:
-            with contextlib.nullcontext() if repeated_work is None else repeated_work.excluding():
+            with not_timed_as_script:
                 self._step_together(optimizer_index, skipped)
         except Exception as error:
-            # paceline's own errors end or restart the run. After another, the machines' weights may differ.
+            # paceline's own errors end or restart the run. The script may catch any other, after which the weights may
+            # differ between machines, so the others are told. Only machines have a `LinkMesh`.
             if isinstance(self.split.mesh, LinkMesh) and not isinstance(error, PacelineError):
                 self.split.mesh.on_exception(error, "optimizer.step()")
             raise
@@ -108,17 +114,18 @@ class SplitStepper(Stepper):
 
     def _ends_iteration(self, optimizer_index: int) -> bool:
         """Return whether this is the last optimizer's step on the last micro-batch. Times are taken only there."""
-        return optimizer_index == len(self.windows) - 1 and self.is_due
+        return optimizer_index == len(self.windows) - 1 and self.is_last_micro_batch
 
     def _step_together(self, optimizer_index: int, skipped: bool) -> None:
         split = self.split
         exchange = self._context.exchange
         assert isinstance(exchange, SplitExchange)
 
-        # Before an update, the exchange has each rank inspect its gradients and hyperparameters, and gathers the
-        # results. If the gradients are final already, machines save that round trip by sending theirs in the report.
+        # Before an update, the exchange needs each rank's `Inspection`, and gathers them unless it has been given them.
+        # Machines save that round trip by inspecting first. That cannot be done while a window may add to `.grad`.
+        inspects_early = self._job.machines > 1 and not self.is_in_accumulate
         inspection = None
-        if self._job.machines > 1 and not self.is_accumulating:
+        if inspects_early:
             with self._overhead():
                 split.finish_gradients()
                 inspection = exchange.inspect(optimizer_index)
@@ -126,25 +133,34 @@ class SplitStepper(Stepper):
         with self._overhead():
             self._check_reports(reports)
         exchange.inspections = [each.inspection for each in reports if each.inspection is not None]
-        if inspection is None:
+        if not inspects_early:
             split.finish_gradients()
 
         self._timeline.record(self.count, split.pipeline, split.mesh)
-        if split.shared is not None:
+        shared_model = split.shared  # It runs the script's model calls, if the ranks are machines or a pipeline.
+        if shared_model is not None:
             # A forward pass may fill in a model's config, in code that only some ranks run.
-            split.shared.inferred_settings.spread(split.mesh)
+            shared_model.inferred_settings.spread(split.mesh)
 
         is_skipped = any(each.is_skipped for each in reports)
         super().step(optimizer_index, is_skipped)
-        self._after_step(optimizer_index, is_skipped, reports)
+
+        self._update_compression(optimizer_index, is_skipped, reports)
+        if split.pipeline is not None:
+            split.pipeline.after_step([each.findings for each in reports])
+        if self.is_in_accumulate:
+            # The window has taken the gradients out of `.grad`, so the reports' `has_gradients` are out of date.
+            split.whole.forget_gradients()
+        self._review_way(reports)
 
     def _overhead(self) -> contextlib.AbstractContextManager[None]:
-        """Keep a block out of the estimate of one machine's step, because one machine alone would not run it."""
-        return contextlib.nullcontext() if self.split.shared is None else self.split.shared.gradients.overhead()
+        """Time a block as a cost of splitting. The machines estimate how fast one of them would be without it."""
+        shared_model = self.split.shared
+        return contextlib.nullcontext() if shared_model is None else shared_model.gradients.overhead()
 
     def _share_reports(self, optimizer_index: int, skipped: bool, inspection: Inspection | None) -> list[StepReport]:
         """Send this rank's report to the others, and return those of all ranks."""
-        adaptive = self.split.adaptive
+        way_tuner = self.split.adaptive  # Each of these three is None where it does not apply.
         pipeline = self.split.pipeline
         compression = self.split.compression
         ends_iteration = self._ends_iteration(optimizer_index)
@@ -154,17 +170,18 @@ class SplitStepper(Stepper):
             inspection=inspection,
             has_gradients=self.split.whole.own_gradients(),
             weight_sample=self._replicated.sample(self.split, self.count),
-            times=adaptive.take_times() if adaptive is not None and ends_iteration else None,
+            times=way_tuner.take_times() if way_tuner is not None and ends_iteration else None,
             sum_times=compression.take_times() if compression is not None and ends_iteration else None,
             memory=None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices),
             random_hashes=self.checks.random_hashes,
             findings=StepFindings() if pipeline is None else pipeline.take_findings(),
         )
         self.checks.random_hashes = {}
-        # The report travels with the ranks' counts of batches and backward passes, from which the step is weighed.
-        # A rank that is at another `place` in the script causes an error.
         place = f"step() of optimizer {optimizer_index}" if optimizer_index else "optimizer.step()"
-        return msgspec.convert(self._in_flight.pool(place, own), list[StepReport])
+        # `pool` is the all-gather in which the ranks share their counts of batches and backward passes, and the reports
+        # travel along. It raises an error if a rank is at another `place` in the script.
+        gathered = self._in_flight.pool(place, extra=own)
+        return msgspec.convert(gathered, list[StepReport])
 
     def _check_reports(self, reports: Sequence[StepReport]) -> None:
         """Record what the ranks have reported, and warn or raise on all of them if they disagree."""
@@ -173,39 +190,45 @@ class SplitStepper(Stepper):
         for rank, report in enumerate(reports):
             if report.memory and self.split.mesh.is_leader:  # Only the leader's log reaches the run folder.
                 self._context.log.write("memory", rank=rank, **report.memory)
+        # `whole` makes the script's parameters behave like unsplit ones, so it must know where `.grad` is None.
         self.split.whole.learn_gradients([each.has_gradients for each in reports])
         self._replicated.compare(self.split, self.count, [each.weight_sample for each in reports])
         self._in_flight.model_calls.on_step([each.inputs for each in reports])
 
-    def _after_step(self, optimizer_index: int, is_skipped: bool, reports: Sequence[StepReport]) -> None:
-        """Let the compression, the pipeline and the machines' way act on the step's outcome and on the reports."""
-        split = self.split
-        if split.compression is not None:
-            # The rounding errors of a compressed gradient are added to the next one, but only if the step has used it.
-            parameters = self.windows[optimizer_index].parameters.values()
-            if is_skipped:
-                split.compression.on_rejected(parameters)
-            else:
-                split.compression.on_applied(parameters)
-            sum_times = [each.sum_times for each in reports if each.sum_times is not None]
-            if sum_times:
-                split.compression.after_step(sum_times)
-        if split.pipeline is not None:
-            split.pipeline.after_step([each.findings for each in reports])
-        if self.is_accumulating:
-            # Accumulating moves gradients out of `.grad`, so the reports' `has_gradients` are out of date.
-            split.whole.forget_gradients()
+    def _update_compression(self, optimizer_index: int, is_skipped: bool, reports: Sequence[StepReport]) -> None:
+        """Settle the step's rounding errors, and let the machines choose their rounding from the reported times.
 
-        if split.adaptive is None or reports[0].times is None:
+        If a gradient of 0.26 is sent as 0.25, the error of 0.01 is *pending*. `on_applied` keeps it, to add it to the
+        next gradient. `on_rejected` drops it, because a gradient that no update has used must leave no trace.
+        """
+        compression = self.split.compression
+        if compression is None:
             return
-        # The machines may now change their way and move parameters, which must wait while gradients are accumulated.
-        if not any(window.weight for window in self.windows):
-            split.adaptive.after_step([each.times for each in reports])
+        parameters = self.windows[optimizer_index].parameters.values()
+        if is_skipped:
+            compression.on_rejected(parameters)
+        else:
+            compression.on_applied(parameters)  # Nothing is pending if `_finish_step` has found the gradient unused.
+        sum_times = [each.sum_times for each in reports if each.sum_times is not None]
+        if sum_times:
+            compression.after_step(sum_times)
+
+    def _review_way(self, reports: Sequence[StepReport]) -> None:
+        """Give the step's times to the machines' tuner, which may change their way and move parameters."""
+        way_tuner = self.split.adaptive
+        if way_tuner is None or reports[0].times is None:
+            return
+        has_accumulated_gradients = any(window.weight for window in self.windows)
+        if not has_accumulated_gradients:  # Parameters must not move before those are used.
+            way_tuner.after_step([each.times for each in reports])
 
     # `Stepper.step` calls these ---------------------------------------------------------------------------------------
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
-        """Put accumulated gradients back into `.grad`, where a split worker's exchange reads them."""
+        """Return what the exchange gets, or None if the gradients only go into the window.
+
+        A split worker's exchange reads only `.grad`, so accumulated gradients are put back there.
+        """
         contribution = super()._build_contribution(optimizer_index, weight)
         if contribution is None:
             return None
@@ -213,12 +236,12 @@ class SplitStepper(Stepper):
         for name, gradient in (contribution.gradients or {}).items():
             parameter = window.parameters[name]
             parameter.grad = gradient.to(parameter.dtype)
-        # A clip by one norm over several optimizers, which is `joint`, applies its own limit.
+        # If the script has clipped several optimizers' gradients by one norm, `window.joint` applies that limit itself.
         max_norm = None if window.joint else window.max_norm
         return dataclasses.replace(contribution, gradients=None, max_norm=max_norm)
 
     def _finish_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
-        """Drop the rounding errors of gradients that no update has used, before `_after_step` would keep them."""
+        """Drop the pending rounding errors if the update has not used the gradient, as when it was not finite."""
         is_unused = result.discarded or not weight
         if self.split.compression is not None and is_unused:
             self.split.compression.on_rejected(self.windows[optimizer_index].parameters.values())
@@ -229,7 +252,8 @@ class SplitGradientCheck(LocalGradientCheck):
     """Warns if the script edits a gradient before it is averaged with those of other workers.
 
     The base class compares gradients over time, but completing a split model's gradients changes them too. This class
-    therefore asks the script's parameter objects, whose `bindings` record the script's own writes.
+    therefore asks the `bindings`. Each ties one of the script's parameter objects to this rank's `shard` of it, and
+    records the script's own writes.
     """
 
     def __init__(self, stepper: SplitStepper) -> None:

@@ -1,12 +1,16 @@
 """Follow each batch from the prepared loader to the optimizer step that uses it.
 
-At `optimizer.step()`, a worker must say how many examples its gradient stands for, and which of its assigned batches
-are done. The script is a plain PyTorch loop that tells neither, so this module infers both from the order of events.
+At `optimizer.step()`, a worker must say how many examples its gradient stands for, its *weight* in the average of all
+workers. It must also say which batches are done, by the ids under which the run has assigned them, their *grants*. The
+script is a plain PyTorch loop that tells neither, so this module infers both from the order of events.
 
-A *pass* is one `for` loop over the loader here. The calls come in this order:
+Say a loop draws batches of 8, 8 and 5 examples, calls `backward()` after the first and the third, and then steps. The
+weight is 13, the grants of those two batches go with the gradient, and that of the second is returned as skipped.
+
+A *pass* is one `for` loop over the loader here, unless it is called a backward pass. The calls come in this order:
 
 1. The loader calls `begin_pass`, and then `receive` before it yields each batch.
-2. The script makes backward passes, which hooks count.
+2. The script makes backward passes, which hooks only count. Each `history.poll()` assigns the new ones to batches.
 3. The `Stepper` calls `take_weight` at each `optimizer.step()`.
 4. The loader calls `after_batch` when the loop asks for the next batch, `finish_pass` if there is none, and
    `leave_pass` however the loop ends.
@@ -33,15 +37,18 @@ class InFlightBatches:
     without a backward pass cover all batches since the last step. A step without gradients has weight 0.
 
     Attributes:
-        history: Knows which batches each optimizer's gradients come from.
-        weigher: Turns those batches into the gradient's weight in the average of all workers.
-        grants: Accounts for the ids under which the coordinator has assigned the batches.
+        history: Has a record of each batch that may still enter a step. A record's `reached` names the optimizers that
+            hold gradients of that batch.
+        weigher: Turns a step's batches into its weight.
+        grants: Sorts the grants into used and skipped ones.
         steps: The number of optimizer steps that used a batch.
-        is_last: Whether no batch follows for now, so that `worker.accumulate` must end its step with this one.
-        is_in_window: Whether `worker.accumulate` has begun a step that needs further micro-batches.
-        is_evaluating: Whether the current batch was drawn with gradients disabled, and is therefore not sharded.
-        is_batch_used: Whether the current batch has had a step, or a backward pass through `SyncBatchNorm`.
-        used_unsaved_gradients: Whether the last step used gradients that a run would lose if it resumed before it.
+        is_last: Set by the loader if no batch follows for now. `worker.accumulate` must then step with this one.
+        is_evaluating: Set by the loader if the current batch was drawn with gradients disabled. All workers then have
+            the same batch.
+        is_in_window: Set by the `Stepper` while `worker.accumulate` needs further micro-batches for its step.
+        is_batch_used: For `SyncBatchNorm`: whether the current batch has had a step, or a backward pass through it.
+        used_unsaved_gradients: For a warning: whether the last step used gradients from before a point at which a
+            checkpoint could be taken. No checkpoint contains gradients, so a resumed run would lack them.
     """
 
     def __init__(self, protocol: WorkerProtocol | None = None, usual_size: float = 1.0) -> None:
@@ -55,10 +62,11 @@ class InFlightBatches:
         self.is_batch_used = True
         self.used_unsaved_gradients = False
         self._protocol = protocol or WorkerProtocol()
+        """The worker's conversation with the run, which knows whether training has ended."""
         self._has_stepped_in_pass = False
         """Whether a step has used a batch of this pass."""
         self._steps_at_batch: int | None = None
-        """The value of `steps` when the loop received its last batch in this pass."""
+        """The value of `steps` when the loop received its latest batch, or None before this pass's first."""
 
     def watch(self, trackers: Sequence[GradientTracker]) -> None:
         """Set the gradient tracker of each optimizer. `prepare` calls this."""
@@ -86,7 +94,7 @@ class InFlightBatches:
         Args:
             batch: The data.
             examples: The number of examples that the sampler has chosen for it, if that is known.
-            grant: The id under which the coordinator has assigned it, if it has.
+            grant: Its id, if the run has assigned it.
             order_digest: A hash of the data's order, which the processes of a split worker compare.
         """
         self.add(self.weigher.size_of(batch, examples), grant)
@@ -94,11 +102,12 @@ class InFlightBatches:
 
     def add(self, size: float, grant: int | None) -> None:
         """Record a batch of a known size that the loop is about to receive."""
-        self.history.poll()
+        self.history.poll()  # The backward passes so far belong to earlier batches.
         is_first_of_pass = self._steps_at_batch is None
         if not is_first_of_pass and self.is_between_steps:
-            self.history.mark_save_point()
-        self.history.add(size, grant, examples=size if self.weigher.has_rows else None)
+            self.history.mark_save_point()  # A checkpoint could be taken here. See `used_unsaved_gradients`.
+        examples = size if self.weigher.has_rows else None  # Otherwise the size is only assumed.
+        self.history.add(size, grant, examples=examples)
         self._steps_at_batch = self.steps
         self.is_evaluating = False
         self.is_batch_used = False
@@ -138,7 +147,7 @@ class InFlightBatches:
         """Record that the loader is exhausted. Later steps use other data, and get the usual batch size as weight."""
         self.history.poll()
         self.history.add_placeholder()
-        self.weigher.is_filler = False
+        self.weigher.is_filler = False  # The last batch may have been a copy of another worker's, without weight.
 
     def leave_pass(self) -> None:
         """Record that the loop has left the pass. It may still compute the last batch."""
@@ -149,11 +158,12 @@ class InFlightBatches:
     @property
     def is_between_steps(self) -> bool:
         """Whether the loop has received no batch since its last complete step, or since the start of the pass."""
-        return self.steps != self._steps_at_batch and not self.is_in_window
+        has_no_batch_since_step = self.steps != self._steps_at_batch
+        return has_no_batch_since_step and not self.is_in_window
 
     @property
     def is_used(self) -> bool:
-        """Whether a step has used a batch of this pass, or the next step will."""
+        """Whether this pass trains: a step has used one of its batches, or the next step will."""
         history = self.history
         history.poll()
         if self._has_stepped_in_pass:
@@ -162,7 +172,10 @@ class InFlightBatches:
 
     @property
     def has_short_window(self) -> bool:
-        """Whether the loop draws its batches first, and holds some that it will compute once the loader has ended."""
+        """Whether the loop holds batches that it will compute only once the loader has ended.
+
+        A loop that draws four batches and then computes them still holds two when a loader of ten ends.
+        """
         return self.is_used and self.history.draws_first and bool(self.history.waiting())
 
     @property
@@ -177,7 +190,8 @@ class InFlightBatches:
         """Whether the loop is at a batch, or has yet to step on earlier ones."""
         history = self.history
         history.poll()
-        return history.is_open or any(batch.awaits_step for batch in history.batches[:-1])
+        is_at_batch = history.is_open
+        return is_at_batch or any(batch.awaits_step for batch in history.batches[:-1])
 
     # A split worker runs the loop in several processes, called ranks. `SplitInFlightBatches` overrides these methods to
     # make them agree. A worker that is one process has nothing to do.

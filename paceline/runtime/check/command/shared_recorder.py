@@ -46,7 +46,8 @@ class SharedRecorder(Recorder):
     def worker(self) -> Any:
         from paceline.parallel.sharing.gradient_sums import GradientSum
         from paceline.runtime.launch.joined_program import join_program
-        from paceline.split_worker.loop.clipping import ImmediateClipper, SplitClipper
+        from paceline.split_worker.loop.clipping import SplitClipper
+        from paceline.split_worker.loop.immediate_clipping import ImmediateClipper
 
         if self._worker is None:
             self._worker = worker = join_program()
