@@ -5,9 +5,10 @@ A *pass* is one such loop, and yields this worker's share of an epoch. `Prepared
 (`_wait_for_epoch_end`), and cleans up (`_leave`). Most sources get their batches from the *dispatcher* in the run's
 coordinator. A *grant* is the id of such a batch: it either goes into an optimizer step, or must be given back.
 
-When the script asks for a batch, its previous step is complete, with its schedulers and counters. So that is also where
-the worker's state is captured for checkpoints, and reported for workers that join later (`_next`). A worker that enters
-a run in progress *replays* its script: its passes are empty until it reaches the run's position (`_resume`).
+A worker that resumes or joins a run *replays* its script: its passes are empty until it reaches the run's epoch.
+`RunEntry` decides which epoch that is. `ResumableReader` saves and restores the position within an epoch.
+
+The global `pace` makes per-batch schedulers take `len(loader)` steps in an epoch, however many batches a worker gets.
 """
 
 from __future__ import annotations
@@ -17,28 +18,24 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from paceline.artifacts.events.time_breakdown import Meter
-from paceline.errors import DataError, PacelineError, Stopped
+from paceline.errors import DataError, Stopped
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import runs_script
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.train import rng_state
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.in_flight_batches import InFlightBatches
+from paceline.train.data.resumable_reader import NOTHING, ResumableReader
 from paceline.train.data.run_entry import BEFORE_EPOCH, RunEntry
 from paceline.train.data.script_collectives import Filler, ScriptCollectives
 from paceline.train.resume import script_loops
-from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.peeks import Peeks
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
 
 MAX_PEEKS = 10
 """After this many consecutive passes without training, their batches are skipped, to avoid an infinite loop."""
-
-NOTHING = object()
-"""Stands for no batch, since a loader may yield None."""
 
 
 class UnsteppedTail(NamedTuple):
@@ -58,10 +55,13 @@ class EpochIterator:
 
     Args:
         source: Yields this worker's batches of an epoch.
-        in_flight: Follows each batch into the optimizer step that uses it.
+        in_flight: Follows each batch into the optimizer step that uses it. Its `is_used` says whether this pass has
+            trained, and its `stopped` whether training has ended. Its `pool` matters only if a worker has several
+            processes, and makes them agree on what the loop has done with its batches.
         meter: Measures the time spent loading.
         look_ahead: Whether steps accumulate gradients, and so must know which batch is an epoch's last.
         flush: Sends what this worker has yet to contribute, at the end of an epoch.
+        worker_state: Saves and restores the script's schedulers and variables, and knows whether it is replaying.
         collectives: Provides *fillers*: batches without weight, for a script that needs all workers in every step.
     """
 
@@ -87,7 +87,7 @@ class EpochIterator:
         self.observers: list[Callable[[Any], None]] = []
         """Called with each training batch before the loop receives it."""
         self.on_progress: Callable[[int, float | None, bool], None] = lambda *_: None
-        """Called then too, with the arguments of `LoopProgress.on_batch`."""
+        """Called then too, with the epoch, the fraction of it that is read, and whether the dispatcher assigns it."""
         self.prefetchers: list[Callable[[Any], None]] = []
         """Called then too, but with the batch after it."""
         self.on_replayed_epoch: Callable[[], None] = lambda: None
@@ -105,43 +105,42 @@ class EpochIterator:
         self._state = worker_state
         self._replay = worker_state.replay
         self._entry = RunEntry(client, worker_state, source, self._paced_batches)
+        self._reader = ResumableReader(
+            source,
+            in_flight=in_flight,
+            meter=meter,
+            state=worker_state,
+            entry=self._entry,
+            collectives=collectives,
+            batches_per_epoch=self._paced_batches,
+            script_position=self._script_position,
+        )
         self._training_phase = client.protocol.training_phase
         """The call of `prepare` to which this loader belongs."""
 
         self._current_pass: object = None
         """Identifies the open training pass, if there is one."""
-        self._is_over = True
+        self._is_epoch_over = True
         """Whether `epoch` has ended for this worker."""
-        self._read = 0
-        """The batches of the epoch that the loop is done with."""
-        self._look_ahead = look_ahead
-        self._reads_ahead = look_ahead
-        """Whether this pass draws each batch one step early, for `look_ahead` or for the `prefetchers`."""
-        self._lookahead_rng: rng_state.States = {}
-        """If so, and if the run saves checkpoints: the random states from before the latest draw."""
-        self._peeks = 0
+        self._marks_last_batch = look_ahead
+        self._consecutive_peeks = 0
         """The number of peeks directly before this pass."""
-        self._early_peeks = Peeks()
+        self._peeking_lines = Peeks()
         """The script's lines that peeked before the first epoch."""
         self._retries = script_loops.RetryDetector()
-        self._counts_epochs = False
-        """Whether the script uses `worker.epochs`, so that its schedules are meant to end with the data."""
-        self._reported: tuple[int, int] | None = None
-        """The epoch and step count of the last progress report."""
+        self._uses_worker_epochs = False
+        """Whether the script loops over `worker.epochs(n)`, so that its schedules are meant to end with the data."""
         self._unstepped_tail: UnsteppedTail | None = None
-        self._carried_at = -1
-        """The `steps` of the last such tail. No checkpoint holds those gradients, so it awaits the next step."""
-
-        # The loader's own state and its sampler's are followed only if they may be saved or restored.
-        source.bookmarks.is_recording = worker_state.saves
-        position = self._replay.position
-        if worker_state.saves or position is not None:
-            source.sampler_state.track((position or {}).get("sampler"))
 
     @property
     def is_iterating(self) -> bool:
         """Whether a training pass is under way."""
         return self._current_pass is not None
+
+    @property
+    def _has_started_with_run(self) -> bool:
+        """Whether this worker has neither resumed from a checkpoint nor entered a run in progress."""
+        return self._replay.position is None
 
     # Passes -----------------------------------------------------------------------------------------------------------
 
@@ -167,7 +166,7 @@ class EpochIterator:
         if self._state.is_replaying:
             script_loops.check_no_library_loop()
             # A line that only peeked in the original run needs a batch again, and must not count as an epoch.
-            if self.epoch < 0 and self._early_peeks.is_replayed(self._replay.position.get("peeks", ())):
+            if self.epoch < 0 and self._peeking_lines.is_replayed(self._replay.position.get("peeks", ())):
                 yield from self.source.unsharded()
                 return
         self._open_training_pass()
@@ -175,7 +174,7 @@ class EpochIterator:
         self._current_pass = this_pass
         was_read = False
         try:
-            while not self._is_over:  # This repeats if the worker gets another's batch while it waits.
+            while not self._is_epoch_over:  # This repeats if the worker gets another's batch while it waits.
                 for batch in self._yield_batches():
                     was_read = True
                     yield batch
@@ -184,7 +183,6 @@ class EpochIterator:
                             "two passes over the prepared loader are open at once",
                             "finish one before the other, or prepare a loader that yields both batches",
                         )
-                # A split worker has several processes, which must agree on what the loop has done with its batches.
                 self._in_flight.pool("the end of the loader")
                 # A loop that draws several batches before it computes them may still hold some. The epoch then stays
                 # open until this worker has stepped.
@@ -201,13 +199,14 @@ class EpochIterator:
         """Move to the epoch of the pass that the script has started."""
         self._begin()
         if self.epoch == 0:
-            self._early_peeks.on_first_epoch()
-        # A loop that reopens the loader whenever `next()` fails would crash on a second empty pass. It counts steps and
-        # not epochs, so the replay can skip all completed epochs at once.
-        if self._is_over and self._retries.is_retry():
-            while self._is_over:
+            self._peeking_lines.on_first_epoch()
+        # A replay would crash this loop with a second empty pass, so it skips all completed epochs at once:
+        #     try: batch = next(batches)
+        #     except StopIteration: batches = iter(loader); batch = next(batches)
+        if self._is_epoch_over and self._retries.is_retry():
+            while self._is_epoch_over:
                 self._begin()
-        if self._is_over:
+        if self._is_epoch_over:
             self.on_replayed_epoch()
         else:
             pace.reset(self.epoch, share=self._paced_batches())
@@ -222,25 +221,26 @@ class EpochIterator:
         self._warn_unstepped_tail()
 
         # If the previous pass was a peek, the epoch stays the same, and this worker gets those batches again.
-        is_new = self._is_over or self._in_flight.is_used
-        self._peeks = 0 if is_new else self._peeks + 1
-        self._give_back(self._in_flight.grants.release(), skip=is_new or self._peeks > MAX_PEEKS)
+        is_new_epoch = self._is_epoch_over or self._in_flight.is_used
+        self._consecutive_peeks = 0 if is_new_epoch else self._consecutive_peeks + 1
+        unused_grants = self._in_flight.grants.release()
+        self._give_back(unused_grants, skip=is_new_epoch or self._consecutive_peeks > MAX_PEEKS)
         self._in_flight.begin_pass()
-        if is_new:
+        if is_new_epoch:
             self.epoch += 1
         self.is_evaluating = False
         self._entry.before_pass(self.epoch)
-        self._is_over = self._is_completed(self.epoch)
-        self._read = 0
+        self._is_epoch_over = self._is_completed(self.epoch)
+        self._reader.begin_pass(self.epoch)
 
-        follows_early_peek = self._peeks > 0 and self.epoch == 0
-        if follows_early_peek and self._replay.position is None:
+        follows_early_peek = self._consecutive_peeks > 0 and self.epoch == 0
+        if follows_early_peek and self._has_started_with_run:
             self._state.forget_peek()
         self._state.begin_pass()
-        if self._is_over:
+        if self._is_epoch_over:
             self.source.skip_epoch(self.epoch)
             self._state.skip_epoch()
-        elif is_new and self.epoch == 0:
+        elif is_new_epoch and self.epoch == 0:
             self._state.checkpointer.check_serializable()
 
     def _is_completed(self, epoch: int) -> bool:
@@ -250,12 +250,12 @@ class EpochIterator:
     def _wait_for_epoch_end(self) -> None:
         """Wait until all workers have finished the epoch, or a batch is reassigned to this one."""
         self._flush()
-        self._report(self.epoch, self._read, is_exhausted=True)
+        self._reader.report(self.epoch, self._reader.read, is_exhausted=True)
         if self._in_flight.has_unused_gradients:
-            self._unstepped_tail = UnsteppedTail(steps=self._in_flight.steps, read=self._read)
-            self._carried_at = self._in_flight.steps
-        self._is_over = self._in_flight.stopped
-        if not self._is_over:
+            self._unstepped_tail = UnsteppedTail(steps=self._in_flight.steps, read=self._reader.read)
+            self._reader.delay_checkpoints_until_next_step()
+        self._is_epoch_over = self._in_flight.stopped
+        if not self._is_epoch_over:
             # The epoch cannot end while this worker holds a grant.
             self._give_back((*self._in_flight.grants.release(), *self.source.pop_unread_grants()), skip=True)
             with self._meter.loading():
@@ -263,9 +263,9 @@ class EpochIterator:
             if granted is not None:
                 self.source.add_reassigned(granted)
                 return
-            self._is_over = True
+            self._is_epoch_over = True
             pace.finish_epoch()
-            if self._read:
+            if self._reader.read:
                 self.on_epoch_end()
         self._in_flight.finish_pass()
 
@@ -278,8 +278,8 @@ class EpochIterator:
         self._client.return_batches(self.source.pop_unread_grants())
         self._in_flight.leave_pass()
         # A `break` after some training ends the epoch for this worker. A peek leaves it open.
-        if not self._is_over and self._in_flight.is_used:
-            self._is_over = True
+        if not self._is_epoch_over and self._in_flight.is_used:
+            self._is_epoch_over = True
             self._client.send(m.LeaveEpoch(self.epoch))
 
     def _give_back(self, grants: tuple[int, ...], skip: bool) -> None:
@@ -297,40 +297,40 @@ class EpochIterator:
 
     def _yield_batches(self) -> Iterator[Any]:
         """Record and yield each batch that the source has for now."""
-        reads_ahead = self._look_ahead or bool(self.prefetchers)
-        self._reads_ahead = reads_ahead
+        reads_ahead = self._marks_last_batch or bool(self.prefetchers)
         length = 0
         with contextlib.suppress(TypeError):  # The source may have no length.
             length = self.source.unsharded_len()
-        batches = self._open_source()
-        batch = self._resume(batches) if self._state.is_replaying else self._next(batches)
+        batches = self._reader.open(reads_ahead)
+        batch = self._reader.draw_first(batches)
         while batch is not NOTHING and not self._in_flight.stopped:
-            ahead = self._next(batches, self._lookahead_rng) if reads_ahead else NOTHING
+            ahead = self._reader.draw_ahead(batches) if reads_ahead else NOTHING
             is_filler = isinstance(batch, Filler)
             grant, examples = (None, 0) if is_filler else self.source.pop_grant()
             # If this worker has timed out and rejoined, the batches that it had drawn before belong to others.
             if self._client.protocol.owns_batch(grant):
-                self._in_flight.is_last = self._look_ahead and ahead is NOTHING
+                self._in_flight.is_last = self._marks_last_batch and ahead is NOTHING
                 batch = self._in_flight.receive(_unmarked(batch), examples, grant, self.source.order_digest)
                 self._in_flight.weigher.is_filler = is_filler
                 self._before_batch(batch, ahead, length=length, is_filler=is_filler)
                 yield batch
                 self._after_batch()
-            self._read += 1
-            batch = ahead if reads_ahead else self._next(batches)
+            self._reader.read += 1
+            batch = ahead if reads_ahead else self._reader.draw(batches)
 
     def _before_batch(self, batch: Any, ahead: Any, length: int, is_filler: bool) -> None:
         """Announce the batch that the loop is about to get. `length` is that of the unsharded loader, or 0."""
         for observe in self.observers:
             observe(batch)
-        share_of_epoch = self.source.share_read(self._read + 1, length) if length else None
-        is_common_epoch = isinstance(self.source, DispatchedSource)
-        self.on_progress(self.epoch, share_of_epoch, is_common_epoch)
+        share_of_epoch = self.source.share_read(self._reader.read + 1, length) if length else None
+        is_dispatched = isinstance(self.source, DispatchedSource)
+        self.on_progress(self.epoch, share_of_epoch, is_dispatched)
         if ahead is not NOTHING:
             for prefetch in self.prefetchers:
                 prefetch(_unmarked(ahead))
-        # When workers join or leave, an epoch has fewer or more steps. Schedules that end with the data must follow.
-        pace.on_batch(self.source.speed if self._counts_epochs else 1.0)
+        # If one of two workers has left, an epoch has twice as many steps. `speed` is then 0.5, so that a schedule
+        # still ends with the data.
+        pace.on_batch(self.source.speed if self._uses_worker_epochs else 1.0)
         self._collectives.before_batch(is_filler)
 
     def _after_batch(self) -> None:
@@ -341,124 +341,19 @@ class EpochIterator:
         self._client.raise_if_interrupted()
         self._give_back(self._in_flight.grants.pop_skipped(), skip=True)
 
-    @runs_script
-    def _open_source(self) -> Iterator[Any]:
-        """Return the source's batches for this pass. At the end of a replay, they start at the run's position."""
-        with self._meter.loading():
-            if self._state.is_replaying:
-                position = self._replay.position
-                self.source.start.rewind(self.epoch, position)  # The epoch's shuffle must repeat.
-                self.source.bookmarks.resume_from(position.get("bookmark"))
-                self._read = position["read"]
-                pace.reset(self.epoch, share=self._paced_batches(), read=self._read)
-                return self.source.resume(self.epoch, position["read"], position["source"])
-            # Whoever continues this epoch after an interruption needs the random states from before its shuffle.
-            may_be_continued = self._state.is_tracked or self._replay.position is not None
-            if self._read == 0 and may_be_continued:
-                self.source.start.record(self.epoch, self.source.is_open(self.epoch))
-            return self.source.draw(self.epoch)
-
-    def _resume(self, batches: Iterator[Any]) -> Any:
-        """Restore the worker state, and return the first batch after the saved position."""
-        try:
-            script_loops.check_counters(self._replay.position.get("loops", {}))
-        except PacelineError as error:
-            if not self._replay.is_joining:
-                raise
-            notice(str(error))  # An error would end the run for the other workers too.
-        ahead_rng = self._replay.position["ahead"]
-        if ahead_rng is None:
-            self._state.restore()
-            return self._next(batches)
-        # The saved run had already drawn this batch when it captured its state. So the draw is repeated with the random
-        # states that it had, and the state is restored afterwards.
-        rng_state.restore(ahead_rng)
-        batch = self._next(batches)
-        self._state.restore()
-        return batch
-
-    @runs_script
-    def _next(self, batches: Iterator[Any], ahead_rng: rng_state.States | None = None) -> Any:
-        """Draw a batch, or return NOTHING. Between two steps, first report the progress and capture a due checkpoint.
-
-        Args:
-            batches: The result of `_open_source`.
-            ahead_rng: Is given if an earlier batch has been drawn, but not yet yielded. It has the random states from
-                before that draw.
-        """
-        checkpointer = self._state.checkpointer
-        checkpointer.flush_if_final()
-        drawn = self._read if ahead_rng is None else self._read + 1
-        snapshot = None
-        keep_step_start: Callable[[], None] = keep_nothing
-        # An unfinished step is repeated after a resume or a failure, so the state must not have counted its batches.
-        if self._in_flight.is_between_steps:
-            is_reported = self._reported == (self.epoch, self._in_flight.steps)
-            if not is_reported and self._state.needs_step_report():
-                self._report(self.epoch, self._read)
-            carries_gradients = self._carried_at == self._in_flight.steps
-            if not carries_gradients:
-                # With this copy, a worker of several machines can still save if it loses one in the coming step.
-                keep_step_start = checkpointer.copy_step_start(lambda: self._position(ahead_rng), self.source, drawn)
-                if checkpointer.is_due:
-                    snapshot = checkpointer.snapshot(self._position(ahead_rng))
-
-        if self._reads_ahead:
-            self._lookahead_rng = rng_state.states() if self._state.saves else {}
-        with self._meter.loading():
-            batch = next(batches, NOTHING)
-            if batch is NOTHING:
-                batch = self._collectives.draw_filler(self.source, drawn) or NOTHING
-        self._meter.dispatch_s = self.source.dispatch_s
-        # Without a batch, the copies are dropped, and the checkpoint moves to the next epoch. If a run resumed here,
-        # the script's code after the epoch would lack the variables of the last batch.
-        if batch is NOTHING:
-            return NOTHING
-        keep_step_start()
-        if snapshot is not None:
-            checkpointer.submit(snapshot)
-        return batch
-
-    # The loop's position ----------------------------------------------------------------------------------------------
-
-    def _position(self, ahead_rng: rng_state.States | None) -> dict[str, Any]:
-        """Return the loop's position, as checkpoints store it. `Replay` describes the keys."""
-        position = {
-            "epoch": self.epoch,
-            "read": self._read,
-            "source": self.source.position(),
-            "ahead": ahead_rng,
-            "bookmark": self.source.bookmark(self.epoch, self._read),
-            "sampler": self.source.sampler_state.state_dict(),
-            "began": self.source.start.random,
-            "start": self.source.start.state_dict(),
-        }
-        return position | self._script_position()
-
     def _script_position(self) -> dict[str, Any]:
         """Return the lines at which the script has peeked, and the counters of its own loops."""
-        return {"peeks": self._early_peeks.sites} | self.loop_position(self._in_flight.has_unused_gradients)
-
-    def _report(self, epoch: int, read: int, is_exhausted: bool = False) -> None:
-        """Send a progress report, from which a restarted or late worker can enter the run."""
-        if not self._state.can_report:
-            return
-        # A report from between two epochs does not replace the one before the first batch, at the same step count.
-        self._reported = None if read == BEFORE_EPOCH else (epoch, self._in_flight.steps)
-        # The dispatcher itself knows which of its batches remain.
-        source_position = None if isinstance(self.source, DispatchedSource) else self.source.position()
-        position = {"epoch": epoch, "read": read, "source": source_position} | self._script_position()
-        self._entry.report(position, is_exhausted)
+        return {"peeks": self._peeking_lines.sites} | self.loop_position(self._in_flight.has_unused_gradients)
 
     # For `worker.epochs` and `worker.steps` ---------------------------------------------------------------------------
 
     def between_epochs(self) -> None:
         """Enter the run or report progress, before each epoch of `worker.epochs` and after its last."""
-        self._counts_epochs = True
-        if self._is_over and not self._in_flight.stopped:
+        self._uses_worker_epochs = True
+        if self._is_epoch_over and not self._in_flight.stopped:
             self._entry.before_epoch(self.epoch + 1)
             if self.epoch >= 0:
-                self._report(self.epoch + 1, BEFORE_EPOCH)
+                self._reader.report(self.epoch + 1, BEFORE_EPOCH)
 
     def skip_completed_epoch(self) -> bool:
         """Skip the next epoch and return True if the run has completed it."""
@@ -485,7 +380,7 @@ class EpochIterator:
         self._unstepped_tail = None
         if tail is None or tail.steps != self._in_flight.steps:  # The script may have stepped after its loop.
             return
-        if tail.steps == 0 and self._replay.position is None:
+        if tail.steps == 0 and self._has_started_with_run:
             notice(
                 "no optimizer.step() in a whole epoch: nothing was trained so far. Manual updates "
                 "of parameters are not averaged: use an optimizer"

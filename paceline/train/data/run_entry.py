@@ -1,19 +1,19 @@
-"""Decide where a restarted or late worker enters the run, and report this worker's position for others that will.
+"""Decide where a restarted, late or reconnected worker enters a run in progress.
 
-Such a worker *replays* its script from the start: its loader yields no batches until it reaches a target position,
-where the run's state is loaded. A resumed worker has that target from its checkpoint. This one takes it from the
-*progress reports* that the other workers send to the run's coordinator after their steps. The target moves while they
-train, so it is fetched again before each epoch that the worker might enter.
+Such a worker *replays* its script: its loader yields no batches until it reaches a *target*, an epoch and a batch.
+There it loads the run's state. Target and state come from the *progress reports* that workers send to the run's
+coordinator after their steps. The others keep training, so the target moves. For example, a worker with a target in
+epoch 2 skips epochs 0 and 1. It then fetches a new report, finds the run in epoch 3, and skips epoch 2 as well.
 
-The prepared loader's `EpochIterator` makes all calls: `before_epoch` if the script loops over `worker.epochs`, then
-`before_pass` when the loop opens the loader, and `report` after steps and between epochs.
+The prepared loader calls `before_epoch` if the script loops over `worker.epochs(n)` in place of `range(n)`, and then
+`before_pass` when `for batch in loader` begins. A worker that resumes from a checkpoint has a fixed target, and neither
+call moves it.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Any
 
 from paceline.exchange.client.connection import Client
 from paceline.log import notice
@@ -28,17 +28,21 @@ from paceline.train.scheduler_pace import pace
 BEFORE_EPOCH = -1
 """A report's `read` is the number of batches read in its epoch, or this if the epoch's code has not begun."""
 
+ANY_EPOCH = 0
+"""`fetch(epoch)` waits for an up-to-date report from that epoch or a later one, so with 0 any epoch will do."""
+
 
 class RunEntry:
-    """Moves the replay's target for one prepared loader, and sends that loader's reports.
+    """Moves the target of one prepared loader, and brings the learning rate schedulers up to date.
 
-    It also serves a worker that has lost its connection and rejoined, because the run has gone on without it.
+    The global `pace` makes a per-batch scheduler take `len(loader)` steps in each epoch, however many batches this
+    worker gets. `pace.share` is that number, or 0 if schedulers are left alone.
 
     Args:
+        state: Its `replay.position` is the target, and its `restore` ends the replay and loads the run's state.
         source: Yields this worker's batches. A `DispatchedSource` gets them from the coordinator's dispatcher, which
             gives an absent worker's batches to the others. Other sources have a fixed share of the data.
-        batches_per_epoch: Returns the steps that `pace` gives a per-batch scheduler in each epoch, however many batches
-            this worker takes.
+        batches_per_epoch: Returns the value for `pace.share`.
     """
 
     def __init__(
@@ -50,59 +54,51 @@ class RunEntry:
         self._source = source
         self._batches_per_epoch = batches_per_epoch
         self._incarnation = client.protocol.incarnation
-        """The last value seen of a counter that increases whenever this process rejoins."""
-        self._was_away = False
-        """Whether this process has rejoined since the last `before_epoch`, and so may have missed whole epochs."""
-
-    def report(self, position: dict[str, Any], is_exhausted: bool = False) -> None:
-        """Report the loop's position, and whether this worker has run out of batches in that epoch."""
-        self._catch_up_after_rejoin(position["epoch"])
-        extras: dict[str, Any] = {
-            "began": {},
-            "ahead": None,
-            "exhausted": is_exhausted,
-            "paced": [pace.batches, pace.position],
-        }
-        # "began" and "ahead" hold random states in a checkpoint. Here the states from the epoch's start go separately,
-        # because only this worker's replacement may use them.
-        self._state.reports.send(position | extras, epoch_start=self._source.start.to_bytes())
+        """The last value seen of a counter that increases whenever this process reconnects."""
+        self._has_reconnected = False
+        """Whether it has done so since the last `before_epoch`, and so may have missed whole epochs."""
 
     def before_pass(self, epoch: int) -> None:
-        """Update the target if the loop's pass over `epoch` may be the one to enter."""
-        if self._may_enter(epoch):
+        """Update the target if the replay is about to reach it."""
+        if self._has_reached_moving_target(epoch):
             self._replay.aim_at(self._state.reports.fetch(epoch))
 
-    def _may_enter(self, epoch: int) -> bool:
-        """Return whether the replay has caught up with its last target. The run may have moved on meanwhile."""
-        return self._replay.is_joining and bool(self._replay.position["epoch"] <= epoch)
-
     def before_epoch(self, epoch: int) -> None:
-        """Update the target before `worker.epochs` yields `epoch`, and enter the run if it is between two epochs.
-
-        If the epoch has no batch left for this worker, the target moves to the next one. `worker.epochs` then skips it,
-        so that the script's code after the epoch does not run without a batch.
-        """
-        self._catch_up_after_rejoin(epoch)
-        was_away = self._was_away and not self._state.is_replaying
-        self._was_away = False
-        if was_away:
-            run = self._state.reports.fetch()
-            if run.epoch < epoch:  # The run has not begun this epoch, so the worker simply continues.
-                return
-        elif self._may_enter(epoch):
-            run = self._state.reports.fetch(epoch)
-        else:
+        """Update the target before `worker.epochs` yields `epoch`, and enter the run if it is between two epochs."""
+        self.catch_up_after_reconnect(epoch)
+        run = self._fetch_new_target(epoch)
+        if run is None:
             return
-
         self._replay.aim_at(run)
+
         target_epoch = self._replay.position["epoch"]
+        if target_epoch > epoch:  # The replay goes on.
+            return
         if target_epoch < epoch:
             self._enter_after(target_epoch)
-        elif target_epoch == epoch:
-            if run.report is not None and run.report.read == BEFORE_EPOCH:
-                self._state.restore()  # The report precedes the code at the top of the epoch, as the script does now.
-            elif not self._gets_batch(epoch, run):
-                self._replay.position["epoch"] += 1
+        elif run.report is not None and run.report.read == BEFORE_EPOCH:
+            self._state.restore()  # The report precedes the code at the top of the epoch, as the script does now.
+        elif not self._reserve_batch(epoch, run):
+            # `worker.epochs` will skip this epoch, so that the code after its loop does not run without a batch.
+            self._replay.position["epoch"] += 1
+        # Otherwise the loader ends the replay, when the script asks for its first batch.
+
+    def _has_reached_moving_target(self, epoch: int) -> bool:
+        """Return whether the target comes from a report, and is not after `epoch`. The run may have moved on since."""
+        is_target_from_report = self._replay.is_joining
+        return is_target_from_report and bool(self._replay.position["epoch"] <= epoch)
+
+    def _fetch_new_target(self, epoch: int) -> m.RunProgress | None:
+        """Return the run's furthest report and its current epoch, or None if this worker needs no new target."""
+        has_reconnected = self._has_reconnected
+        self._has_reconnected = False
+        if has_reconnected and not self._state.is_replaying:
+            # This worker was training already. It starts a replay only if the others have begun `epoch` without it.
+            run = self._state.reports.fetch()  # Without an epoch, this does not wait for a newer report.
+            return run if run.epoch >= epoch else None
+        if self._has_reached_moving_target(epoch):
+            return self._state.reports.fetch(epoch)  # This waits for a report from `epoch` or later, if one can come.
+        return None
 
     def _enter_after(self, epoch: int) -> None:
         """Enter with a report from within an epoch that the replay has already skipped, since no later one exists."""
@@ -114,8 +110,8 @@ class RunEntry:
             "not repeated. Schedulers that need no metric were advanced"
         )
 
-    def _gets_batch(self, epoch: int, run: m.RunProgress) -> bool:
-        """Return whether this worker will get a batch of the epoch. If that is in doubt, wait for one or the end."""
+    def _reserve_batch(self, epoch: int, run: m.RunProgress) -> bool:
+        """Make sure that this worker will get a batch of the epoch. Return False if the epoch ends without one."""
         if self._is_sure_of_batch(epoch, run):
             return True
         batch = self._client.run(self._client.protocol.wait_for_batch(epoch))
@@ -126,6 +122,7 @@ class RunEntry:
         return True
 
     def _is_sure_of_batch(self, epoch: int, run: m.RunProgress) -> bool:
+        """Return whether a batch is left for this worker, as far as it can tell without asking the coordinator."""
         if isinstance(self._source, DispatchedSource):
             return run.epoch < epoch  # The dispatcher has yet to open the epoch, and then gives every worker a batch.
         position = self._replay.position
@@ -133,20 +130,24 @@ class RunEntry:
             return self._source.has_batch_after(position["read"])
         return not position.get("exhausted")
 
-    def _catch_up_after_rejoin(self, epoch: int) -> None:
-        """Advance the schedulers by the batches that others took over while this process was disconnected."""
+    # After a lost connection ------------------------------------------------------------------------------------------
+
+    def catch_up_after_reconnect(self, epoch: int) -> None:
+        """Make up for the batches that others took over, if this process has reconnected since the last call."""
         if self._incarnation == self._client.protocol.incarnation:
             return
         self._incarnation = self._client.protocol.incarnation
-        if not (self._state.sends_reports and isinstance(self._source, DispatchedSource)):
+        if self._state.sends_reports and isinstance(self._source, DispatchedSource):
+            self._has_reconnected = True
+            self._advance_schedulers_to_peers(epoch)
+
+    def _advance_schedulers_to_peers(self, epoch: int) -> None:
+        """Make the missed scheduler steps of `epoch`: 3 of them, if a peer has had 10 batches and this worker 7."""
+        report = self._state.reports.fetch(ANY_EPOCH).report
+        if report is None or report.epoch != epoch or not pace.share:
             return
-        self._was_away = True
-        report = self._state.reports.fetch(epoch=0).report  # This waits for an up-to-date report of any epoch.
-        are_schedulers_paced = bool(pace.share)
-        if report is None or report.epoch != epoch or not are_schedulers_paced:
-            return
-        peers_batches, peers_position = state_dicts.from_bytes(report.components[POSITION])["paced"]
-        missed = peers_batches - pace.batches
+        # `position` is how far the schedule has come. It equals `batches` unless the number of workers has changed.
+        peer_batches, peer_position = state_dicts.from_bytes(report.components[POSITION])["paced"]
+        missed = peer_batches - pace.batches
         if missed > 0:
-            # A batch advances the schedule by other than one step if the number of workers has changed.
-            pace.skip_batches(missed, speed=(peers_position - pace.position) / missed)
+            pace.skip_batches(missed, speed=(peer_position - pace.position) / missed)
