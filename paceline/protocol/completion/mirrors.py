@@ -7,7 +7,11 @@ the serving machine is lost. Checkpoints have increasing numbers. Each mirror re
 2. It gets one answer from `offers`: the newest checkpoint, as soon as that is a later one, or else an empty offer.
 3. It downloads the offered files, and each read shows that it is alive: `on_read`.
 
-`coordinator/completion.py` makes these calls. Before a run ends, it waits while mirrors `lack` the last checkpoint.
+For example, a mirror that has checkpoint 3 asks, and is offered 4 once that is saved. It downloads the files and asks
+again with `has=4`. That request is the only confirmation of the copy.
+
+The coordinator, which directs the run, makes these calls in `coordinator/completion.py`. It calls `offers` after each
+event and as time passes. Before the run ends, it waits while `is_any_behind` the last checkpoint.
 """
 
 from __future__ import annotations
@@ -26,11 +30,14 @@ STALLED_S = 30.0
 NO_CHECKPOINT = -1
 """The number in an empty offer, and in the request of a mirror that has no checkpoint yet."""
 
+AT_ONCE = -math.inf
+"""A deadline that has always passed."""
+
 
 @dataclass(slots=True)
 class _MirrorState:
-    has: int
-    """The newest checkpoint that the mirror has copied, or has tried to copy."""
+    done_with: int
+    """The newest checkpoint that the mirror has copied, or has failed to copy. Only later ones are offered."""
     seen_s: float
     """The time of its last request or read."""
     reply_by_s: float | None
@@ -40,12 +47,14 @@ class _MirrorState:
 
 
 class Mirrors:
-    """The connected mirrors, each under the `key` of its connection. The object is true while there is any."""
+    """The connected mirrors, each under the `key` of its connection."""
 
     def __init__(self) -> None:
         self._mirrors: dict[int, _MirrorState] = {}
 
-    def __bool__(self) -> bool:
+    @property
+    def is_any_connected(self) -> bool:
+        """Whether the run has a mirror."""
         return bool(self._mirrors)
 
     def on_asked(self, key: int, has: int, now_s: float) -> bool:
@@ -54,17 +63,16 @@ class Mirrors:
         Returns:
             Whether the mirror has just copied checkpoint `has`, so that the caller can time that copy.
         """
-        known = self._mirrors.get(key)
-        if known is None:
+        previous = self._mirrors.get(key)
+        if previous is None:
             # The first request is answered at once, because a mirror needs the run's id from the offer to start.
-            self._mirrors[key] = _MirrorState(has=has, seen_s=now_s, reply_by_s=-math.inf)
+            self._mirrors[key] = _MirrorState(done_with=has, seen_s=now_s, reply_by_s=AT_ONCE)
             return False
-        # An offered checkpoint counts as copied even if the copy has failed. It is therefore not offered twice on a
-        # connection, and one that cannot be read holds nobody up.
-        newest = max(has, known.has, known.offered)
-        self._mirrors[key] = _MirrorState(has=newest, seen_s=now_s, reply_by_s=now_s + IDLE_REPLY_S)
-        was_offered = known.offered != NO_CHECKPOINT
-        return was_offered and has == known.offered
+        # A mirror that was offered 4 and still has 3 has failed to copy it. It is done with 4 all the same, so that a
+        # checkpoint that cannot be read is not offered forever, and does not delay the end of the run.
+        done_with = max(has, previous.done_with, previous.offered)
+        self._mirrors[key] = _MirrorState(done_with=done_with, seen_s=now_s, reply_by_s=now_s + IDLE_REPLY_S)
+        return previous.offered != NO_CHECKPOINT and has == previous.offered
 
     def on_read(self, key: int, now_s: float) -> None:
         """Record that a mirror has read a part of an offered file."""
@@ -74,11 +82,11 @@ class Mirrors:
         """Forget a mirror whose connection has closed."""
         self._mirrors.pop(key, None)
 
-    def lack(self, number: int, now_s: float) -> bool:
-        """Return whether a responsive mirror has neither this checkpoint nor a later one."""
+    def is_any_behind(self, number: int, now_s: float) -> bool:
+        """Return whether a responsive mirror has yet to copy checkpoint `number` or a later one."""
         for mirror in self._mirrors.values():
             is_responsive = now_s - mirror.seen_s < STALLED_S
-            if is_responsive and mirror.has < number:
+            if is_responsive and mirror.done_with < number:
                 return True
         return False
 
@@ -88,11 +96,11 @@ class Mirrors:
         for key, mirror in self._mirrors.items():
             if mirror.reply_by_s is None:  # Each request gets only one answer.
                 continue
-            if mirror.has < newest:
+            if mirror.done_with < newest:
                 mirror.offered = newest
             elif now_s >= mirror.reply_by_s:
                 mirror.offered = NO_CHECKPOINT
-            else:
+            else:  # The request stays open.
                 continue
             mirror.reply_by_s = None
             out.append(OfferCheckpoint(key, mirror.offered))

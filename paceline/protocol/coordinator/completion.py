@@ -88,10 +88,10 @@ class Completion:
 
     def _is_held(self, number: int, now_s: float) -> bool:
         """Return whether a checkpoint has yet to travel before it counts as saved."""
-        is_mirrors_last = bool(self._mirrors) and self._preemption.is_requested(number)
+        is_mirrors_last = self._mirrors.is_any_connected and self._preemption.is_requested(number)
         if self._unreported[number] or not (self._is_exit(number) or is_mirrors_last):
             return False
-        return number in self.pending or self._mirrors.lack(number, now_s)
+        return number in self.pending or self._mirrors.is_any_behind(number, now_s)
 
     def _is_exit(self, number: int) -> bool:
         return number == self._tracker.last or self._preemption.awaits(number)

@@ -11,7 +11,11 @@ The dispatcher is a state machine in the coordinator, the process that directs a
 A worker that finds no batch *stalls* until one is returned or the epoch ends, and updates do not wait for it meanwhile.
 
 A batch consists of ranges of positions, which workers map to examples with a permutation computed from a common seed.
-`batch_queues.py` cuts these ranges.
+Until it is assigned, a range is either *reserved* for one worker, or in the *pool* for any. For example, an epoch of 10
+examples opens with (0, 4) reserved for worker 0, (4, 8) for worker 1, and (8, 10) in the pool for the faster of them.
+`batch_queues.py` holds and cuts these ranges.
+
+A worker *breaks out* of an epoch if its script leaves the loop early, as with `break`. The others get its batches.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ class RemoveWorker:
 
 @dataclass(frozen=True, slots=True)
 class StopAwaiting:
-    """Epochs may end without this failed worker's own data."""
+    """Stop waiting for a replacement of this failed worker, although no other worker can load its data."""
 
     worker: int
 
@@ -62,8 +66,14 @@ class RequestBatch:
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """The outcome of in-flight batches. "deferred" batches go into the next update even if their worker fails.
-    "returned" batches go to any worker, and "kept" batches to the same worker again."""
+    """The outcome of in-flight batches.
+
+    - "used": An update has used their gradient.
+    - "deferred": The next update will use it, even if their worker fails. They stay in flight until then.
+    - "skipped": They count as done, without an update.
+    - "returned": They go back to the pool.
+    - "kept": They are reserved for the same worker again.
+    """
 
     worker: int
     grants: tuple[int, ...]
@@ -88,7 +98,10 @@ class SetEpochSize:
 
 @dataclass(frozen=True, slots=True)
 class DivideBatches:
-    """Give the workers these `shares` of each global batch, until one joins or leaves. They add up to its size."""
+    """Give the workers these `shares` of each global batch, until one joins or leaves.
+
+    For example, `{0: 48, 1: 16}` replaces two batches of 32, so that the slower worker 1 has less to compute.
+    """
 
     shares: dict[int, int]
 
@@ -189,7 +202,8 @@ class BatchDispatcher:
     stalled: dict[int, int] = field(default_factory=dict)
     """The epoch for which each stalled worker has requested a batch, in the order of the requests."""
     busy: set[int] = field(default_factory=set)
-    """Workers that have used or skipped a batch and have not stalled or left the epoch since."""
+    """Workers whose scripts may still be working on a batch that is already used or skipped. They keep the epoch open
+    until they stall or break out; see `_is_epoch_complete`."""
     epoch_sizes: dict[int, int] = field(default_factory=dict)
     """The sizes of future epochs."""
     stopped: bool = False
@@ -198,7 +212,7 @@ class BatchDispatcher:
     """The number of this epoch's examples that updates have used."""
     skipped: int = 0
     awaited: set[int] = field(default_factory=set)
-    """Failed workers with their own data. No epoch ends until they are replaced."""
+    """Failed workers with their own data, which `missing_data.py` adds. No epoch ends until they are replaced."""
 
 
 # Handling events ------------------------------------------------------------------------------------------------------
@@ -244,12 +258,17 @@ def _request(state: BatchDispatcher, worker: int, epoch: int, wait: bool) -> lis
         return [EpochOver(worker, epoch)]
     if not state.is_open:
         _open_epoch(state, epoch)
-    if epoch == state.epoch:
+    if epoch == state.epoch:  # Otherwise the worker asks for a later epoch, which must wait for the open one.
         assigned = _assign(state, worker)
         if assigned is not None:
             return [assigned]
     if not wait:
         return [NoBatch(worker)]
+    return _stall(state, worker, epoch)
+
+
+def _stall(state: BatchDispatcher, worker: int, epoch: int) -> list[Action]:
+    """Let a worker wait for a batch of `epoch`. The open epoch may have been waiting only for this."""
     state.busy.discard(worker)
     if state.stopped:
         return [EpochOver(worker, epoch, stopped=True)]
@@ -272,6 +291,7 @@ def _assign(state: BatchDispatcher, worker: int) -> Assigned | None:
 
 
 def _settle(state: BatchDispatcher, event: Settle) -> list[Action]:
+    """Count the examples of finished batches, or put them back into a queue."""
     worker = event.worker
     # A grant may be listed twice. It may also be out of date, as when its examples have gone to another worker.
     grants = [
@@ -291,9 +311,9 @@ def _settle(state: BatchDispatcher, event: Settle) -> list[Action]:
         state.used += count(ranges)
     else:
         state.skipped += count(ranges)
-    is_in_loop = worker in state.queues.reserved and worker not in state.stalled
-    if grants and is_in_loop:
-        state.busy.add(worker)  # `_is_epoch_complete` explains why the epoch waits for this worker.
+    takes_part_in_epoch = worker in state.queues.reserved  # The entry exists even if nothing is reserved.
+    if grants and takes_part_in_epoch and worker not in state.stalled:
+        state.busy.add(worker)
     return _maybe_end_epoch(state)
 
 
@@ -396,7 +416,8 @@ def _is_epoch_complete(state: BatchDispatcher) -> bool:
     have_all_broken_out = are_all_stalled and all(epoch > state.epoch for epoch in state.stalled.values())
     if have_all_broken_out:
         return not state.deferred
-    if not state.examples:  # Each worker loads its own data, and stalls when that has run out.
+    do_workers_load_own_data = not state.examples
+    if do_workers_load_own_data:  # Each stalls when its data has run out.
         return are_all_stalled
     if state.in_flight or state.busy:
         return False
@@ -407,19 +428,21 @@ def _maybe_end_epoch(state: BatchDispatcher) -> list[Action]:
     """End the epoch if it is complete. Workers that are waiting for a later epoch start that one."""
     if not state.is_open or state.awaited or not _is_epoch_complete(state):
         return []
-    ended = state.epoch
+    ended_epoch = state.epoch
     state.is_open = False
     waiting = state.stalled
     state.stalled = {}
+    # Less than a batch is what `drop_last` drops. More is left only if all workers have broken out.
     abandoned = 0 if state.queues.is_pool_exhausted(state) else count(state.queues.pool)
-    actions: list[Action] = [EpochEnded(ended, state.used, state.skipped, abandoned)]
+    actions: list[Action] = [EpochEnded(ended_epoch, state.used, state.skipped, abandoned)]
     # The first request opens its epoch, so the earliest one must come first.
     for worker in sorted(waiting, key=lambda worker: waiting[worker]):
+        requested_epoch = waiting[worker]
         actions.append(Resumed(worker))
-        if waiting[worker] <= ended:
-            actions.append(EpochOver(worker, waiting[worker]))
+        if requested_epoch <= ended_epoch:
+            actions.append(EpochOver(worker, requested_epoch))
         else:
-            actions += _request(state, worker, waiting[worker], wait=True)
+            actions += _request(state, worker, requested_epoch, wait=True)
     return actions
 
 
@@ -429,7 +452,7 @@ def _maybe_end_epoch(state: BatchDispatcher) -> list[Action]:
 def position(state: BatchDispatcher) -> DataPosition:
     """Return the state to checkpoint. In-flight batches count as unused, and stay with their worker if it is alive."""
     queues = state.queues
-    # An entry without a batch size marks an awaited worker; see `DataPosition.awaits`.
+    # An awaited worker gets an entry in `own` but has none in `batches`, by which a resumed run recognizes it.
     held: dict[int, list[Range]] = {worker: [] for worker in (*queues.reserved, *sorted(state.awaited))}
     orphaned: list[Range] = []
     for _, batch in sorted(state.in_flight.items()):
@@ -458,7 +481,8 @@ def resume(state: BatchDispatcher, position: DataPosition) -> None:
     state.examples = position.examples
     state.used = position.used
     state.skipped = position.skipped
-    if position.batches == state.workers and position.assignment == state.assignment:
+    has_same_batch_sizes = position.batches == state.workers
+    if has_same_batch_sizes and position.assignment == state.assignment:
         state.queues.pool = deque(position.pool)
         state.queues.reserved = {worker: deque(ranges) for worker, ranges in position.own.items()}
     elif position.is_open:
@@ -502,7 +526,10 @@ def count_assigned(state: BatchDispatcher) -> int:
 
 
 def batches_per_epoch(examples: int, batches: Collection[int], drop_last: bool, is_even: bool = False) -> int:
-    """Return how many batches the first worker gets from round-robin assignment with these batch sizes."""
+    """Return how many batches the first worker gets from round-robin assignment with these batch sizes.
+
+    For example, 21 examples with sizes 4 and 4 make two rounds. The other 5 give the first worker a third batch.
+    """
     whole_rounds, remainder = divmod(examples, sum(batches))
     drops_last_round = drop_last and is_even and whole_rounds > 0
     if drops_last_round or remainder < smallest_batch(batches, drop_last):

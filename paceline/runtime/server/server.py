@@ -7,6 +7,9 @@ run whose workers keep the weights themselves, that is its main job.
 `run_server` creates a `Server` and calls `run`. The event loop then accepts connections, called *links*, and `Router`
 passes each of their messages to one of the parts. The coordinator's commands arrive in `_on_command`, on other servers
 through `PrimaryLink`. Every end of the run goes through `_stop`.
+
+A process at the other end of a link is a *member*, such as `("worker", 3)`. Its *incarnation* increases whenever it
+reconnects or is replaced. It may open several links, called *lanes*, to transfer tensors in parallel.
 """
 
 from __future__ import annotations
@@ -56,9 +59,12 @@ MAX_TICK_S = 2.5
 
 SERVER_0: Member = ("server", 0)
 
+SERVER_0_INCARNATION = 0
+"""Server 0 shares a process with the coordinator, so it never reconnects to it."""
+
 
 class Server:
-    """Hosts shard `index`, and the coordinator if `index` is 0. `Router` says what the other parts do.
+    """Hosts shard `index`, and the coordinator if `index` is 0.
 
     Args:
         listener: The bound socket on which it accepts connections.
@@ -95,38 +101,47 @@ class Server:
         self._folder = folder
         self._session = secrets.token_hex(8)
         self._launched = admission.launched if admission.slots else job.workers
-        """The number of workers that the launcher starts itself."""
+        """The number of workers that the launcher starts itself: all of them, if there are no slots for joining."""
         is_colocated = job.servers.placement == "colocated"
         self._logs = LogLocations(str(folder / "log"), is_colocated, self._launched, job.is_pooled)
         self._on_checkpoint_done: Callable[[], object] = lambda: None
 
         self._loop = transport.EventLoop()
         self._closing = closing.Closing(self._launched)
+        """Decides when the server may exit."""
         self._peers = PeerLinks(index, job, session=self._session, closing=self._closing, on_arrival=self._on_arrival)
         self._links = self._peers.links
+        """The first lane of each connected member."""
         self._shard = ShardHost(
             index,
             job,
             loop=self._loop,
             links=self._links,
-            notify=self._notify,
+            notify=self._tell_coordinator,
             soon=self._soon,
             load_script=load_script,
             folder=folder,
             checkpoint=checkpoint,
         )
         self._owner = FolderOwner(folder, job.keep, self._soon)
+        """Stores the files that workers upload to the run folder."""
         self._connections = ConnectionRelay(
-            self._loop, log, links=self._links, launched=self._launched, on_closed=self._exit_if_deserted
+            self._loop, log, links=self._links, launched=self._launched, on_closed=self._exit_if_unneeded
         )
+        """Connects two processes that cannot reach each other."""
         self._project = ProjectFeed(job, folder, self._soon)
+        """Sends the project's files to a machine that is about to join."""
         self.load_log = LoadLog(self._loop, log, connections=self._connections, open_links=self._open_links)
+        """Logs this server's load and traffic."""
 
-        self._primary: PrimaryLink | None = None
-        """The other servers have this once they run, and only server 0 has the next three."""
+        self._link_to_primary: PrimaryLink | None = None
+        """The link to server 0. The other servers have it once they run."""
         self._coordinator: CoordinatorDriver | None = None
+        """Only server 0 has this and the next two, so the methods test it to find out whether they run there."""
         self._reception: Reception | None = None
+        """Gives joining workers their index."""
         self._hub: MachineHub | None = None
+        """Groups machines into workers, if one worker spans several machines."""
         if index == 0:
             self._become_primary(admission, addresses, checkpoint)
         self._router = Router(
@@ -155,7 +170,7 @@ class Server:
             links=self._links,
             on_command=self._on_command,
             soon=self._soon,
-            schedule=self._notify_after,
+            schedule=self._tell_coordinator_after,
             end=self._stop,
             admission=admission,
             folder=self._folder,
@@ -189,7 +204,7 @@ class Server:
     def run(self, primary: str = "", token: bytes = b"") -> None:
         """Serve until the run ends, and raise its error if it failed. `primary` is the address of server 0."""
         if self._coordinator is not None:
-            self._coordinator.arrive(SERVER_0, incarnation=0, now_s=time.monotonic())
+            self._coordinator.arrive(SERVER_0, incarnation=SERVER_0_INCARNATION, now_s=time.monotonic())
         else:
             self._connect_to_primary(primary, token)
         self._loop.call_steadily(self.job.lease_s / 4, self._heartbeat)
@@ -209,7 +224,7 @@ class Server:
             raise self.error
 
     def _connect_to_primary(self, address: str, token: bytes) -> None:
-        self._primary = PrimaryLink(
+        self._link_to_primary = PrimaryLink(
             address,
             token,
             job=self.job,
@@ -219,7 +234,7 @@ class Server:
             on_socket=functools.partial(self._soon, self._accept),
             on_lost=self._stop,
         )
-        self._primary.link.send(self._peers.own_hello())
+        self._link_to_primary.link.send(self._peers.own_hello())
 
     # For the process that hosts the server ----------------------------------------------------------------------------
 
@@ -236,12 +251,12 @@ class Server:
     def suspend(self) -> None:
         """Checkpoint and stop the run. Thread-safe."""
         if self._coordinator is not None:
-            self._notify(m.Suspend())
+            self._tell_coordinator(m.Suspend())
 
     def request_checkpoint(self, done: Callable[[], object]) -> None:
         """Take a checkpoint, and call `done` once it is saved or given up. Thread-safe."""
         self._on_checkpoint_done = done
-        self._notify(m.RequestCheckpoint())
+        self._tell_coordinator(m.RequestCheckpoint())
 
     # The links that this server accepts -------------------------------------------------------------------------------
 
@@ -268,7 +283,7 @@ class Server:
             self._hub.on_closed(link)
         if self._coordinator is not None:
             self._coordinator.mirrors.on_closed(link)
-        self._exit_if_deserted()
+        self._exit_if_unneeded()
         if link.peer is not None:
             self._on_lane_closed(link, link.peer, error)
 
@@ -276,10 +291,12 @@ class Server:
         """Handle the end of one of a process's parallel links. The process counts as gone when its first one ends."""
         first_lane = peer.lanes[0]
         if link is not first_lane:
-            if error is not None:  # After a clean close, the first lane may still have unread messages.
+            # An error on any lane ends the process's connection. After a clean close, the first lane stays open,
+            # because it may still have unread messages.
+            if error is not None:
                 first_lane.close(error)
             return
-        was_current = self._peers.remove(link)
+        was_current = self._peers.remove(link)  # This is False if a later incarnation has replaced the link.
         role, _ = peer.member
         if was_current and role == "worker" and self._hub is not None:
             self._hub.on_worker_gone()
@@ -289,22 +306,21 @@ class Server:
 
     def _open_links(self) -> list[Link]:
         links = list(self._links.values())
-        if self._primary is not None:
-            links.append(self._primary.link)
+        if self._link_to_primary is not None:
+            links.append(self._link_to_primary.link)
         return links
 
     # Talking to the coordinator ---------------------------------------------------------------------------------------
 
-    def _notify(self, message: m.Message) -> None:
+    def _tell_coordinator(self, message: m.Message) -> None:
         """Send a message to the local or remote coordinator."""
         if self._coordinator is not None:
-            incarnation = 0
-            self._soon(self._coordinator.receive, SERVER_0, incarnation, message, time.monotonic())
-        elif self._primary is not None:
-            self._primary.link.send(message)
+            self._soon(self._coordinator.receive, SERVER_0, SERVER_0_INCARNATION, message, time.monotonic())
+        elif self._link_to_primary is not None:
+            self._link_to_primary.link.send(message)
 
-    def _notify_after(self, delay_s: float, message: m.Message) -> None:
-        self._loop.call_after(delay_s, lambda: self._notify(message))
+    def _tell_coordinator_after(self, delay_s: float, message: m.Message) -> None:
+        self._loop.call_after(delay_s, lambda: self._tell_coordinator(message))
 
     def _on_command(self, message: m.Message) -> None:
         """Handle a message from the coordinator."""
@@ -313,9 +329,10 @@ class Server:
                 self._shard.set_up(message)
             case m.ClearShard():
                 self._shard.clear()
-            case m.Abort(error, what, fix):
+            case m.Abort(error_name, what, fix):
                 self.aborted = self._coordinator is None
-                self._stop(by_name(error)(what, fix))
+                error_class = by_name(error_name)
+                self._stop(error_class(what, fix))
             case m.Shutdown():
                 self._stop(None)
             case m.CheckpointDone(outcome):
@@ -332,11 +349,12 @@ class Server:
 
         This runs in a thread of its own, so that it continues while the event loop is in a long computation.
         """
-        links = self._links.values() if self._primary is None else [self._primary.link]
+        links = self._links.values() if self._link_to_primary is None else [self._link_to_primary.link]
         for link in links:
             if not link.is_tunnelled:
                 link.send(m.Heartbeat())
-            link.push_on()  # The busy event loop would not continue a write that is ahead of the heartbeat.
+            # The heartbeat may be queued behind a half-written message, which the busy event loop would not continue.
+            link.push_on()
 
     def _tick(self) -> None:
         """Check for timeouts."""
@@ -344,8 +362,8 @@ class Server:
         self.load_log.write_refused()
         if self._coordinator is not None:
             self._coordinator.tick(now_s)
-        elif self._primary is not None:
-            self._primary.check_alive(now_s)
+        elif self._link_to_primary is not None:
+            self._link_to_primary.check_alive(now_s)
 
     # Errors and shutdown ----------------------------------------------------------------------------------------------
 
@@ -371,8 +389,8 @@ class Server:
             what = f"server {self.index}: {error!r}"
         log_file = self._logs.of(("server", self.index))
         failed = m.Failed(type(error).__name__, what, getattr(error, "fix", f"see {log_file}"))
-        self._notify(failed)
-        if self._primary is not None:  # Server 0 keeps running until its coordinator has told everyone.
+        self._tell_coordinator(failed)
+        if self._link_to_primary is not None:  # Server 0 keeps running until its coordinator has told everyone.
             self._stop(by_name(failed.error)(failed.what, failed.fix))
 
     def _stop(self, error: PacelineError | None) -> None:
@@ -380,18 +398,20 @@ class Server:
         if self._closing.has_begun:  # The first reason counts.
             return
         self.error = error
-        self._closing.begin(self._links, has_finished=error is None and self.index == 0, now_s=time.monotonic())
+        has_run_finished = error is None and self.index == 0
+        self._closing.begin(self._links, has_finished=has_run_finished, now_s=time.monotonic())
         if self._reception is not None:
             # The launcher answers these errors with a restart, so workers that arrive meanwhile should try again.
             resumes_after_loss = isinstance(error, ServerLost) and self.job.restarts_servers
-            self._reception.will_restart = resumes_after_loss or isinstance(error, WayTooLarge)
+            ran_out_of_memory = isinstance(error, WayTooLarge)
+            self._reception.will_restart = resumes_after_loss or ran_out_of_memory
         self._peers.announce_close()
         if self._hub is not None:
             self._hub.stop(error)
-        self._loop.call_after(closing.GRACE_S, self._exit_if_deserted)
-        self._exit_if_deserted()
+        self._loop.call_after(closing.GRACE_S, self._exit_if_unneeded)
+        self._exit_if_unneeded()
 
-    def _exit_if_deserted(self) -> None:
+    def _exit_if_unneeded(self) -> None:
         """After `_stop`, end the event loop if no process needs this server any more, or the grace period is over."""
         has_machines = self._hub is not None and self._hub.has_links
         is_relaying = self._connections.is_busy or has_machines

@@ -35,13 +35,17 @@ from paceline.train.scheduler_pace import pace
 class WorkerState:
     """Holds the objects that save and restore a worker's state, and handles the events that concern several of them.
 
+    A *split* worker divides its model among several processes, of which only the *leader* talks to the coordinator. Its
+    subclass, `SplitWorkerState`, replaces `_replay_class`, `_checkpointer_class` and `_on_leader`.
+
     Attributes:
-        components: The named objects of which the state consists.
+        components: The named objects of which the state consists, such as schedulers and the script's variables.
         replay: The position at which this worker enters the run, and the state to load there.
         checkpointer: Captures and writes this worker's share of each checkpoint.
         reports: Sends and fetches progress reports. It exists after `attach`.
         saves: Whether the run saves checkpoints.
-        sends_reports: Whether the run has any use for progress reports.
+        sends_reports: Whether the run has any use for progress reports. This is a setting, while `can_report` and
+            `needs_step_report` depend on the moment.
     """
 
     _replay_class: type[Replay] = Replay
@@ -91,11 +95,13 @@ class WorkerState:
         self.replay.attach(exchange, model)
         self.checkpointer.attach(exchange, optimizers, job, has_loader=loader is not None)
         self.components.attach(exchange, model, optimizers, loader=loader, steps=steps, job=job)
-        self.sends_reports = job.reports_progress(servers_step=exchange.optimizer_home == "servers")
+        is_optimizer_on_servers = exchange.optimizer_home == "servers"
+        self.sends_reports = job.reports_progress(servers_step=is_optimizer_on_servers)
         self.reports = ProgressReports(
             self._client, components=self.components.of_report, timeout_s=job.start_s, on_leader=self._on_leader
         )
-        pace.forget()  # An earlier run in this thread may have left its schedulers there.
+        # The thread-local `pace` counts the steps of schedulers, and may still have those of an earlier run.
+        pace.forget()
 
     def begin_phase(self) -> None:
         """Forget what belonged to the previous training phase, when the script calls `prepare` again."""
@@ -116,7 +122,10 @@ class WorkerState:
     # Passes over the data ---------------------------------------------------------------------------------------------
 
     def begin_pass(self) -> None:
-        """Record the initial values of what is new, because only what the loop changes is saved."""
+        """Record the initial values of new schedulers, script variables and attributes of layers.
+
+        Only what the loop changes is saved. The replay repeats the script's setup, which creates the rest again.
+        """
         if self.is_tracked:
             self.components.schedules.record_definitions()
             self.components.variables.begin_pass()
@@ -128,26 +137,32 @@ class WorkerState:
         self.checkpointer.end_pass()
 
     def forget_peek(self) -> None:
-        """Undo `begin_pass` for a pass that only looked at a sample batch. The script's code since then is setup."""
+        """Undo `begin_pass` for a look at a sample batch, as by `next(iter(loader))`. The code since then is setup."""
         self.components.variables.forget_initial()
         self.components.layer_attributes.forget_initial()
 
     # Entering a run ---------------------------------------------------------------------------------------------------
 
     def skip_epoch(self) -> None:
-        """Suppress PyTorch's warning that a scheduler steps before its optimizer, as it does in a replayed epoch."""
+        """Prepare for a replayed epoch, in which the script steps its schedulers but not its optimizers."""
+        self._suppress_step_order_warning()
+
+    def _suppress_step_order_warning(self) -> None:
+        """Keep PyTorch from warning that `lr_scheduler.step()` is called before `optimizer.step()`."""
         for optimizer in self._optimizers:
-            for schedule in object_registry.schedulers(optimizer):
-                mark_stepped(schedule.optimizer)
+            for scheduler in object_registry.schedulers(optimizer):
+                mark_stepped(scheduler.optimizer)
 
     def restore(self) -> None:
         """End the replay, and load the run's state. Raises ModelError if the script lacks a checkpoint's object."""
-        self.skip_epoch()
-        if self.replay.is_joining:
+        self._suppress_step_order_warning()
+        if self.replay.is_joining:  # The worker is restarted or late, and has no checkpoint to resume from.
             self.begin_pass()  # A worker may enter between two epochs, before any pass has recorded initial values.
             self.replay.restore_report(self.reports)
         else:
             self.replay.restore_checkpoint()
+        # A pruned layer caches its masked `weight`, which still has the initial values. A split worker does not
+        # refresh it, because it would have to gather every layer.
         self._pruned = PrunedWeights(self._model, refresh=not self._is_split)
 
     def check_pruning(self) -> None:
@@ -160,17 +175,25 @@ class WorkerState:
 
     @property
     def can_report(self) -> bool:
-        """Whether another worker may need the current state. Local steps count only once they are exchanged."""
+        """Whether a report would be valid now.
+
+        It is not during a replay, or while local SGD has made steps that the run's weights do not contain yet.
+        """
         return self.sends_reports and not self.is_replaying and self._exchange.can_checkpoint
 
     def needs_step_report(self) -> bool:
-        """Return whether a replacement or a checkpoint's manifest can use a report of the step that has just ended."""
-        # The first report is always needed, because it tells the coordinator that this worker has entered the run.
+        """Return whether anyone can use a report of the step that has just ended."""
+        # Usually a replacement for this worker may start at any step. The first report is needed in any case, because
+        # it tells the coordinator that this worker has entered the run.
         if self._exchange.is_replaceable or not self.reports.has_entered:
             return self.sends_reports
-        # Only a checkpoint can replace this worker. The empty call tells all of its processes whether one is due.
-        self._on_leader(lambda: None)
+        # No server has this worker's weights, so a replacement starts from a checkpoint. Only that needs a report.
+        self._share_leader_status()
         return self.checkpointer.is_due
+
+    def _share_leader_status(self) -> None:
+        """Tell all processes of a split worker whether a checkpoint is due. Any call on the leader has that effect."""
+        self._on_leader(lambda: None)
 
     def _on_leader(self, function: Callable[[], None]) -> None:
         """Call a function in the process that talks to the coordinator. Only a split worker has other processes."""
