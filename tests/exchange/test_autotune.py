@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline import job as jobs
 from paceline.artifacts.run import Run
 from paceline.errors import JobError, TrainError
-from paceline.exchange import autotuned
+from paceline.exchange.local_sgd import overlapped
 from paceline.protocol import messages as m
 from paceline.protocol.autotune.exchange_costs import ExchangeCosts
 from paceline.protocol.autotune.tuner import Autotuner
@@ -86,7 +86,7 @@ def test_a_fast_link_gives_the_result_of_one_process(tmp_path, link, is_remote):
 def test_the_optimizer_state_survives_the_switch(tmp_path, link, monkeypatch, split):
     """Without outer momentum, local steps of a single worker are exactly plain training."""
     link(1e7, [(30, 1e9)])
-    monkeypatch.setattr(autotuned, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
+    monkeypatch.setattr(overlapped, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
     run = launch_threads(lambda w: fit(w, 3, split=split), preset="auto", workers=1, servers=2, runs=tmp_path)
     assert plans(run) == [(1, "none"), (2, "none"), (1, "none")]
     assert difference(run.weights(), fit(None, 3, split=split)[0]) < 1e-10

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.exchange import autotuned
+from paceline.exchange.local_sgd import overlapped
 from paceline.exchange.servers import worker as servers
 from paceline.protocol import messages as m
 from paceline.protocol.autotune import tuner
@@ -16,7 +16,7 @@ Patch = Callable[[Any, str, Any], None]
 def pretend_slow_link(patch: Patch = setattr) -> None:
     """Report a round trip of days, which no codec shortens, and average the workers' deltas without outer momentum."""
     patch(servers, "measure_link", lambda *_: m.LinkSpeed(1e9, 1e6))
-    patch(autotuned, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
+    patch(overlapped, "overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0})
 
 
 def dictate_timings(patch: Patch, bytes_per_s: Callable[[int], float], slow: float = 1.0) -> None:
