@@ -1,6 +1,7 @@
 """Messages and collectives between joined machines, over paceline's own links instead of `torch.distributed`.
 
-Each machine runs the script as one rank of a worker, and has one `LinkMesh`. The mesh offers two kinds of traffic:
+Several machines can form one *worker*, that is, one replica of the model. Each runs the same script as one rank, and
+has one `LinkMesh`. The mesh offers two kinds of traffic:
 
 - *Messages* are bytes under a *topic*, which is like a tag in MPI. `post` sends one without waiting for the receiver,
   and `take` waits for one. Gradients and activations travel this way.
@@ -11,9 +12,13 @@ Each machine runs the script as one rank of a worker, and has one `LinkMesh`. Th
 Two threads use the mesh. The links' thread calls `deliver` with each arriving message. The script's thread sends, and
 blocks only in `wait`, unless it asks to wait for room on a link.
 
-An exception cannot leave a machine waiting. One that the script does not catch ends the run. After one that it catches,
-the machine's next operation is a barrier, which only machines with an exception at the same place pass. A machine that
-waits for a tensor never reaches that barrier, so the machines also notice when all of them wait.
+`wait` raises instead of hanging if the machines have diverged, which it finds out in three ways:
+
+1. Another rank announces a different control operation.
+2. After an exception that the script has caught, a machine's next operation is a barrier that is named after the place
+   of the exception. Only machines that have raised at the same place pass it. For the others, this is case 1.
+3. A machine that waits for a tensor announces nothing. So each machine that has waited for a while tells the others how
+   many messages it has sent and received. If all wait and the counts match, nothing is on its way: that is a deadlock.
 """
 
 from __future__ import annotations
@@ -55,7 +60,7 @@ RELAYED = "relayed"
 RAISED = "raised"
 """The topic on which a machine describes an exception, for the error with which the others may have to end."""
 
-STALLED = "stalled"
+WAITING = "stalled"
 """The topic on which a waiting machine sends its `Traffic`, the counts by which a deadlock is recognized."""
 
 PATIENCE_S = 5.0
@@ -69,7 +74,7 @@ MAX_EXCEPTION_CHARACTERS = 1000
 CAUGHT_FIX = "prevent the exception, such as by leaving out that batch before the model's call, or use --workers 1"
 
 STALL_S = 30.0
-"""A rank that hears nothing for so long tells all others at which operation it is."""
+"""A rank that hears nothing for so long announces its latest operation to all ranks, and not only to its neighbours."""
 
 
 class _Relayed(msgspec.Struct, array_like=True):
@@ -77,7 +82,8 @@ class _Relayed(msgspec.Struct, array_like=True):
 
     Attributes:
         source: The rank that has sent it first.
-        machines: The machine of each rank, as the source knows them. It may have finished `keep` before a receiver.
+        machines: The machine number of each rank, as the source knows them. When machines leave, the source may have
+            renumbered the ranks before a receiver has.
     """
 
     source: int
@@ -107,7 +113,7 @@ class PeerLinks(Protocol):
 
 
 class Lender(Protocol):
-    """Reads and writes the whole tensor of a `TensorShard` that other machines hold. See `solo/lending.py`."""
+    """Reads and writes the whole tensor of a weight that other machines hold. See `solo/lending.py`."""
 
     def read(self, shard: Any) -> Tensor: ...
     def write(self, shard: Any, whole: Tensor) -> None: ...
@@ -116,18 +122,26 @@ class Lender(Protocol):
 class LinkMesh(RankMesh):
     """One machine's view of the ranks of its worker, which may have unlike devices. It creates no process group.
 
-    A machine has two numbers. Its *rank* is its position among the machines that still train, and changes if `keep`
-    leaves some out. Its *machine number* is its first rank, under which the links and the user know it for good. In
-    this class, `peer` and `source` are ranks, and `machine` is a machine number.
+    A machine has two numbers. Its *rank* is its position among the machines that still train. Its *machine number* is
+    its first rank, under which the links and the user know it for good. If three machines call `keep([0, 2])`, machine
+    2 becomes rank 1. In this class, `peer` and `source` are ranks, and `machine` is a machine number.
+
+    A script may use the model on one machine only, as under `if rank == 0:`. That is a *solo call*. The other machines
+    wait meanwhile, and lend it their weights.
+
+    From `RankMesh` come `first_failure`, the first error of any rank, `last_call`, the name of the latest control
+    operation, and `backlog`, the backward passes that this rank has put off until it has time.
 
     Attributes:
         peers: The other ranks.
         machines: The machine number of each rank.
-        listeners: By topic, a function that takes its messages and their machines at once, in the links' thread.
+        listeners: By topic, a function that takes each message and its machine at once, in the links' thread.
         waits: The number of control operations in which this rank needed another rank's value.
         waited_s: The time that this rank has waited for messages.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
-        meetings: Finds out whether a use of the model is a *solo call*, which only one machine makes.
+        meetings: Finds out whether a use of the model is a solo call.
+
+    The mesh only holds the remaining attributes, which other modules set and read:
         lending: Reaches other machines' weights in a solo call. It exists once the model is split.
         memory_bytes: The memory that the user has granted this rank, or None to measure it.
         on_ample_memory: Is called if the model leaves much memory unused.
@@ -162,36 +176,37 @@ class LinkMesh(RankMesh):
 
         self._own_machine = rank
         self._is_closed = False
-        self._failed_places: list[str] = []
+        self._own_exception_places: list[str] = []
         """Where this machine has raised since its latest operation."""
-        self._divergence: ScriptError | None = None
+        self._reported_divergence: ScriptError | None = None
         """The error of `fail_diverged`, which every later operation raises again."""
 
-        self._changed = threading.Condition()
-        """Guards the following attributes, which both threads change."""
-        self._news = 0
-        """Counts the events that may end a wait, so that `wait` misses none while it does not hold the lock."""
+        self._lock = threading.Condition()
+        """Guards the following attributes, which both threads change. `wait` sleeps on it."""
+        self._wakeups = 0
+        """Counts the calls of `_notify`, so that `wait` misses none while it does not hold the lock."""
         self._inbox: defaultdict[tuple[int, str], deque[Bytes]] = defaultdict(deque)
         """The messages that have not been taken yet, by machine and topic."""
-        self._rounds = ControlRounds(rank, self.size)
+        self._operations = ControlRounds(rank, self.size)
         """The state machine of the control operations. It collects their values, and says what to send."""
         self._deadlocks = DeadlockDetector()
-        self._exceptions: list[str] = []
-        """Describes the exceptions of any machine after which the machines have not met yet."""
+        """Counts the messages `sent` and `received`. `stalled` holds each machine's counts in its latest long wait."""
+        self._exception_texts: list[str] = []
+        """Describes the exceptions of all machines, until `_meet_after_exceptions` has settled them."""
 
-        self.first_failure.subscribe(lambda _: self._notify())
+        self.first_failure.subscribe(lambda _: self._notify())  # A failure anywhere ends this rank's wait.
 
     # Arriving messages, in the links' thread --------------------------------------------------------------------------
 
     def deliver(self, machine: int, topic: str, payload: Bytes) -> None:
         """Accept a message, and pass on what other ranks need of it, also while the script's thread is busy."""
-        if topic == STALLED:  # It reports the counts of messages, so neither end counts it, and it ends no wait.
-            with self._changed:
+        if topic == WAITING:  # It reports the counts of messages, so neither end counts it, and it ends no wait.
+            with self._lock:
                 self._deadlocks.stalled[machine] = msgspec.msgpack.decode(payload, type=Traffic)
             return
         self._accept(machine, topic, payload)
         # A message counts only once it has had all its effects. Before, the counts could suggest a deadlock.
-        with self._changed:
+        with self._lock:
             self._deadlocks.received[machine] += 1
 
     def _accept(self, machine: int, topic: str, payload: Bytes) -> None:
@@ -203,15 +218,15 @@ class LinkMesh(RankMesh):
             topic = relayed.topic
             payload = relayed.payload
         if topic == CONTROL:
-            self._advance_rounds(lambda: self._rounds.receive(_ANNOUNCEMENTS.decode(payload)))
+            self._advance_operations(lambda: self._operations.receive(_ANNOUNCEMENTS.decode(payload)))
             return
         listener = self.listeners.get(topic)
         if listener is not None:
             listener(machine, payload)
             return
-        with self._changed:
+        with self._lock:
             if topic == RAISED:
-                self._exceptions.append(msgspec.msgpack.decode(payload, type=str))
+                self._exception_texts.append(msgspec.msgpack.decode(payload, type=str))
             else:
                 self._inbox[machine, topic].append(payload)
             self._notify()
@@ -228,7 +243,7 @@ class LinkMesh(RankMesh):
         self._post(self._machine(peer), topic, payload)
 
     def _post(self, machine: int, topic: str, payload: Bytes) -> None:
-        with self._changed:
+        with self._lock:
             self._deadlocks.sent[machine] += 1
         self.links.post(machine, topic, payload)
 
@@ -240,7 +255,8 @@ class LinkMesh(RankMesh):
     def spread(self, topic: str, payload: Bytes) -> None:
         """Send a message to all other ranks.
 
-        Many machines form a tree, and pass the message on along it. A later message of `post` may then overtake it.
+        A few machines are all each other's neighbours. Many form a tree, and pass the message on along it. A later
+        message of `post` may then overtake it.
         """
         if is_tree(self.size):
             relayed = _Relayed(source=self.rank, machines=self.machines, topic=topic, payload=memoryview(payload))
@@ -252,12 +268,13 @@ class LinkMesh(RankMesh):
     def _relay(self, source: int, machines: list[int], wrapped: Bytes) -> None:
         """Send an encoded `_Relayed` to the neighbours that get the messages of `source` through this machine."""
         own_rank = machines.index(self._own_machine)  # The route follows the source's numbering of the ranks.
-        for peer, sources in routes(own_rank, len(machines)).items():
+        sources_by_neighbour = routes(own_rank, len(machines))
+        for peer, sources in sources_by_neighbour.items():
             if source in sources:
                 self._post(machines[peer], RELAYED, wrapped)
 
     def _machine(self, peer: int) -> int:
-        """Return the machine number of a rank. A negative number stands for the server, and stays as it is."""
+        """Return the machine number of a rank. A negative number stands for the run's server, and stays as it is."""
         if peer >= self.size:
             raise ScriptError("the program reads an output of a machine that has left", "call the model again")
         return peer if peer < 0 else self.machines[peer]
@@ -275,16 +292,17 @@ class LinkMesh(RankMesh):
         """Do this rank's part of `keep`, without communication."""
         machines = [self.machines[rank] for rank in ranks]
         own_rank = ranks.index(self.rank)
-        parallel = dataclasses.replace(self.parallel, pipeline=len(ranks))  # Machines lie along this dimension.
+        # `parallel` gives the worker's size in each dimension. Machines always count as its `pipeline` dimension.
+        parallel = dataclasses.replace(self.parallel, pipeline=len(ranks))
 
         self.machines = machines
         self.rank = own_rank
         self.size = len(ranks)
         self.parallel = parallel
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
-        self._rounds.rank = self.rank
-        self._rounds.size = self.size
-        self._rounds.machines = self.machines
+        self._operations.rank = self.rank
+        self._operations.size = self.size
+        self._operations.machines = self.machines
 
     def close(self) -> None:
         """Make further waits raise, because the links are gone."""
@@ -300,8 +318,8 @@ class LinkMesh(RankMesh):
     def take(self, peer: int, topic: str) -> Bytes:
         """Wait for the next message of this topic from `peer`, and return it."""
         is_from_server = peer < 0
-        self.wait(lambda: self.has_message(peer, topic), works=not is_from_server)
-        with self._changed:
+        self.wait(lambda: self.has_message(peer, topic), is_for_peers=not is_from_server)
+        with self._lock:
             key = (self._machine(peer), topic)
             queue = self._inbox[key]
             payload = queue.popleft()
@@ -309,26 +327,26 @@ class LinkMesh(RankMesh):
                 del self._inbox[key]
         return payload
 
-    def wait(self, find: Callable[[], Found | None], works: bool = True) -> Found:
+    def wait(self, find: Callable[[], Found | None], is_for_peers: bool = True) -> Found:
         """Block until `find` returns a true value, and return that value.
 
         Args:
             find: Is called after each message, with the mesh's lock held.
-            works: Whether this is a wait for other ranks. The rank then spends the time on its `backlog` of queued
-                backward passes and on other machines' requests, and looks for a deadlock.
+            is_for_peers: Whether this is a wait for other ranks, and not for the server. The rank then spends the time
+                on its `backlog` and on the requests of a solo call, and looks for a deadlock.
 
         Raises:
             ScriptError: The machines have diverged, or the mesh is closed.
             PacelineError: The worker has failed.
         """
         while True:
-            with self._changed:
-                divergence = self._rounds.error
+            with self._lock:
+                divergence = self._operations.error  # Another rank has announced a different operation.
                 if divergence is None:
                     found = find()
                     if found:
                         return found
-                seen_news = self._news
+                seen_wakeups = self._wakeups
                 failure = self.first_failure.error
                 is_closed = self._is_closed
 
@@ -340,20 +358,20 @@ class LinkMesh(RankMesh):
                 what = "the model is used after its machines have left the run, and each holds only its stages"
                 raise ScriptError(what, "use it before leaving, or load the run's weights into a new model")
 
-            has_worked = works and (self.backlog.work() or self.meetings.serve())
+            has_worked = is_for_peers and (self.backlog.work() or self.meetings.serve())
             if not has_worked:
-                self._watch_until_news(seen_news, is_for_peers=works)
+                self._watch_until_woken(seen_wakeups, is_for_peers)
 
-    def _watch_until_news(self, seen_news: int, is_for_peers: bool) -> None:
-        """Sleep until `_news` differs from `seen_news`. Wake up at intervals to check whether it ever will."""
+    def _watch_until_woken(self, seen_wakeups: int, is_for_peers: bool) -> None:
+        """Sleep until `_notify` is called. At intervals, check whether that can still happen, and raise if not."""
         began_s = time.monotonic()
         has_announced_stall = False
         meetings = self.meetings
-        patience_s = min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exceptions else PATIENCE_S)
+        patience_s = min(STALL_S, PATIENCE_AFTER_EXCEPTION_S if self._exception_texts else PATIENCE_S)
         while True:
             # A solo call can begin only once all machines are found waiting, so meetings need frequent checks.
             interval_s = min(patience_s, POLL_S) if meetings.is_active else patience_s
-            if self._wait_for_news(seen_news, interval_s):
+            if self._sleep(seen_wakeups, interval_s):
                 return
 
             waited_s = time.monotonic() - began_s
@@ -361,26 +379,27 @@ class LinkMesh(RankMesh):
                 raise TimedOut(f"rank {self.rank} of a worker waited in vain at {self.last_call!r}", SAME_CALLS)
             if waited_s >= STALL_S and not has_announced_stall:
                 has_announced_stall = True
-                self._advance_rounds(self._rounds.on_stall)
-            meetings.check_absence()
+                self._advance_operations(self._operations.on_stall)
+            meetings.check_absence()  # After training, it raises to stop waiting for a lost machine that is not needed.
 
-            may_be_deadlocked = is_for_peers and bool(self.peers)
-            if not (may_be_deadlocked and self._is_deadlocked(seen_news)):
-                continue
-            if meetings.resolves_deadlock:  # The others wait for a machine that is about to make a solo call.
+            is_deadlocked = is_for_peers and bool(self.peers) and self._probe_for_deadlock(seen_wakeups)
+            # A solo call begins as a deadlock: one machine asks whether the others make the call too, while they wait
+            # for it further on. Rank 0 resolves that by letting it go on alone.
+            if is_deadlocked and meetings.resolves_deadlock:
                 meetings.resolve_deadlock()
                 return
-            if waited_s >= patience_s:
+            if is_deadlocked and waited_s >= patience_s:
                 what = f"the machines have diverged: all wait, {self._deadlocks.places(self.machines)}"
                 self.fail_diverged(ScriptError(what, SAME_CALLS))
 
-    def _is_deadlocked(self, seen_news: int) -> bool:
+    def _probe_for_deadlock(self, seen_wakeups: int) -> bool:
         """Tell the other machines that this one is waiting, and return whether all of them wait for good."""
         detector = self._deadlocks
-        with self._changed:
-            if self._news != seen_news:  # Something has happened since the timeout, which may end this wait.
+        with self._lock:
+            if self._wakeups != seen_wakeups:  # Something has happened since the timeout, which may end this wait.
                 return False
-            traffic = detector.traffic(at_line(f"after {self.last_call!r}", program_line()))
+            place = at_line(f"after {self.last_call!r}", program_line())  # The error names the script's current line.
+            traffic = detector.traffic(place)
             is_new = traffic != detector.stalled.get(self._own_machine)
             detector.stalled[self._own_machine] = traffic
             is_deadlocked = detector.is_deadlocked(self.machines)
@@ -388,22 +407,22 @@ class LinkMesh(RankMesh):
         if is_new and not self.meetings.resolves_deadlock:
             for peer in self.peers:
                 # `_post` would count this message, and so outdate the counts that it carries.
-                self.links.post(self._machine(peer), STALLED, msgspec.msgpack.encode(traffic))
+                self.links.post(self._machine(peer), WAITING, msgspec.msgpack.encode(traffic))
         return is_deadlocked
 
-    def _wait_for_news(self, seen_news: int, timeout_s: float) -> bool:
-        """Return True once `_news` differs from `seen_news`, or False after the timeout."""
-        with self._changed:
+    def _sleep(self, seen_wakeups: int, timeout_s: float) -> bool:
+        """Return True once `_notify` has been called since `seen_wakeups` was read, or False after the timeout."""
+        with self._lock:
             began_s = time.perf_counter()
-            has_news = self._changed.wait_for(lambda: self._news != seen_news, timeout_s)
+            is_woken = self._lock.wait_for(lambda: self._wakeups != seen_wakeups, timeout_s)
             self.waited_s += time.perf_counter() - began_s
-        return has_news
+        return is_woken
 
     def _notify(self) -> None:
         """Make `wait` check its conditions again. The lock is reentrant, so the caller may hold it."""
-        with self._changed:
-            self._news += 1
-            self._changed.notify_all()
+        with self._lock:
+            self._wakeups += 1
+            self._lock.notify_all()
 
     # Control operations -----------------------------------------------------------------------------------------------
 
@@ -412,27 +431,27 @@ class LinkMesh(RankMesh):
         own = msgspec.Raw(msgspec.msgpack.encode(value))
         if not self.peers:
             return [own for _ in sources]
-        if self._divergence is not None:
-            raise self._divergence
+        if self._reported_divergence is not None:
+            raise self._reported_divergence
         if self.meetings.is_solo:
-            raise self.meetings.needs_others(name)
-        if self._failed_places:
+            raise self.meetings.needs_others(name)  # The other machines do not run this code, and would never answer.
+        if self._own_exception_places:
             self._meet_after_exceptions()
 
-        rounds = self._rounds
-        self._advance_rounds(lambda: rounds.start(name, own, sources, program_line()))
+        operations = self._operations
+        self._advance_operations(lambda: operations.start(name, own, sources, program_line()))
         if any(source != self.rank for source in sources):
             self.waits += 1
-        self.wait(lambda: len(rounds.values) == len(sources))
-        return [rounds.values[source] for source in sources]
+        self.wait(lambda: len(operations.values) == len(sources))
+        return [operations.values[source] for source in sources]
 
-    def _advance_rounds(self, event: Callable[[], Outgoing]) -> None:
-        """Apply an event to `_rounds` under the lock, and send the announcements that it returns."""
-        with self._changed:
-            values_before = len(self._rounds.values)
+    def _advance_operations(self, event: Callable[[], Outgoing]) -> None:
+        """Call a method of `_operations` under the lock, and send the announcements that it returns."""
+        with self._lock:
+            values_before = len(self._operations.values)
             outgoing = event()
             machines = self.machines  # Once the script's thread has woken, it may `renumber` the ranks.
-            if len(self._rounds.values) > values_before or self._rounds.error is not None:
+            if len(self._operations.values) > values_before or self._operations.error is not None:
                 self._notify()
         # Sending under the lock could deadlock, because the links hold their own lock when they call `deliver`.
         for peer, announcement in outgoing:
@@ -449,7 +468,8 @@ class LinkMesh(RankMesh):
 
         Args:
             place: Names the code in errors.
-            is_own_work: Whether the other ranks compute something else meanwhile. The script then cannot go on.
+            is_own_work: Whether the other ranks compute something else meanwhile. An exception then ends the
+                run even if the script catches it.
         """
         try:
             yield
@@ -464,14 +484,14 @@ class LinkMesh(RankMesh):
         """
         if not self.peers or self.first_failure.error is not None or self._is_closed:
             return
-        if not self._failed_places:  # `_meet_after_exceptions` expects one description from each machine.
+        if not self._own_exception_places:  # `_meet_after_exceptions` expects one description from each machine.
             description = self._describe_exception(error, place)
-            with self._changed:
-                self._exceptions.append(description)
+            with self._lock:
+                self._exception_texts.append(description)
             for peer in self.peers:
                 self.post(peer, RAISED, msgspec.msgpack.encode(description))
         # The places name the next barrier. With this machine's number in that name, no other machine can pass it.
-        self._failed_places.append(f"{place} of machine {self._own_machine}" if is_own_work else place)
+        self._own_exception_places.append(f"{place} of machine {self._own_machine}" if is_own_work else place)
 
     def _describe_exception(self, error: Exception, place: str) -> str:
         cause = error.what if isinstance(error, PacelineError) else str(error)
@@ -481,36 +501,38 @@ class LinkMesh(RankMesh):
 
     @property
     def is_between_passes(self) -> bool:
-        """Whether this machine has left no shared pass or gradient sum unfinished."""
-        return not (self._failed_places or self.backlog.is_accumulating)
+        """Whether this machine has neither an unsettled exception nor gradients that are still being accumulated."""
+        return not (self._own_exception_places or self.backlog.is_accumulating)
 
     def _meet_after_exceptions(self) -> None:
         """Pass a barrier that is named after this machine's exceptions. Unless all have the same, they diverge."""
-        name = f"an exception in {', '.join(self._failed_places)}"
-        self._failed_places = []
+        name = f"an exception in {', '.join(self._own_exception_places)}"
+        self._own_exception_places = []
         self._exchange(name, None, range(self.size))
-        with self._changed:  # Each machine has described one. A fast one may have raised again since.
-            del self._exceptions[: self.size]
+        # Each machine has described one exception. A fast one may have raised again since, and that text must stay.
+        with self._lock:
+            del self._exception_texts[: self.size]
 
     def await_failure(self) -> NoReturn:
-        """End with another machine's exception, which this one cannot raise. That machine's own report comes first."""
+        """Wait for the error that ends the run, because another machine has raised in work that this one depends on."""
         # No other machine enters a barrier of this name, so it ends only with an error.
         self.barrier(f"the end of machine {self._own_machine}, after another's exception")
         raise AssertionError("no other machine makes that call")
 
     def fail_diverged(self, error: ScriptError) -> NoReturn:
         """End the run, even if the script catches the error. An exception that has led to it is named instead."""
-        if self._divergence is None:
-            if self._exceptions:
-                what = f"{self._exceptions[0]}. The script went on, but the machines had not all raised it there"
+        if self._reported_divergence is None:
+            if self._exception_texts:
+                what = f"{self._exception_texts[0]}. The script went on, but the machines had not all raised it there"
                 error = ScriptError(what, CAUGHT_FIX)
-            self._divergence = error
+            self._reported_divergence = error
             self.report_failure(error)
-        raise self._divergence
+        raise self._reported_divergence
 
     # Tensors ----------------------------------------------------------------------------------------------------------
 
     def send(self, raw: Tensor, peer: int) -> None:
+        """Send a tensor of bytes (`uint8`), which `peer` takes with `receive`."""
         payload = bytes(as_bytes(raw))  # The links need a copy, because the caller may write to `raw` again.
         self.post(peer, TENSORS, payload, waits_for_room=True)
 

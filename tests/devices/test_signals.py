@@ -15,7 +15,7 @@ from tests.devices import fake_device
 def wait_for_the_other_machine(_):
     assert threading.current_thread() is not threading.main_thread()
     pathlib.Path("waits").touch()
-    worker._context.client.mesh.wait(lambda: None, works=False)
+    worker._context.client.mesh.wait(lambda: None, is_for_peers=False)
 
 fake_device.install()
 worker = paceline.join()

@@ -6,11 +6,16 @@ They begin with only the run's *invitation* (its address and secret token) and a
 
 1. In `lead`, the leader opens a port, and announces it to server 0 under the key.
 2. In `follow`, each follower asks server 0 for that key until it gets the address, and connects to the leader.
-3. The ranks form their `torch.distributed` groups, and `share_spec` gives them the leader's description of the run.
+3. The ranks form their `torch.distributed` groups, and `share_spec` gives them the leader's *spec*: the run's settings
+   (the *job*), its folder and its servers.
 
-`paceline join`, Ray and Spark call `lead`, with a function that starts the followers. torchrun, srun and mpirun start
-all processes themselves, and each calls `join_launched`. All this happens before the script trains. The ranks of a job
-with `machines` meet in `joined_machine.py` instead, which uses only `share_spec`.
+All this happens before the script trains, and there are two ways in:
+
+- `paceline join`, Ray and Spark call `lead`, with a function that starts the followers. Those call `follow`.
+- A *launcher* (torchrun, srun or mpirun) starts all processes itself, and each calls `join_launched`.
+
+Ranks that join one by one from separate machines (the `machines` setting) meet in `joined_machine.py` instead, which
+uses only `share_spec`.
 """
 
 from __future__ import annotations
@@ -61,27 +66,28 @@ StartFollowers = Callable[[str, RankGroup], Callable[[], object]]
 """Starts a group's followers, given the leader's key. Returns a function that raises if one of them has exited."""
 
 
-def served_job(invited: str) -> Job:
-    """Return the settings of the run that the invitation `invited` names, without taking a slot."""
-    run = Invitation.read(invited)
+def served_job(invitation: str) -> Job:
+    """Return the settings of the run that the invitation names, without taking a slot."""
+    run = Invitation.read(invitation)
     reply = find_leader(run.address, run.token, key="")  # For a key without a leader, server 0 sends the run's job.
-    return jobs.job(**reply.job)
+    return jobs.job(**reply.job)  # It builds a `Job` from a dict of settings.
 
 
 def with_own_split(job: Job, settings: Mapping[str, Any]) -> Job:
     """Return the run's job with a joining worker's own `parallel` settings. Raises JobError if they may not differ."""
-    own = jobs.job(job, **settings)
+    own = jobs.job(job, **settings)  # A copy of `job` with these settings replaced.
     what = f"this worker has parallel = {own.parallel}, and the run has parallel = {job.parallel}"
     if own.parallel.tensor != job.parallel.tensor:
         raise JobError(what, f"workers may differ in fsdp and pipeline only: set tensor = {job.parallel.tensor}")
-    # Servers store whole tensors, whatever the split. In an all-reduce, each rank needs peers with the same shards.
+    # `via` says how workers average their gradients. Servers store whole tensors, however a worker splits the model.
+    # In an all-reduce, each rank needs peers with the same shards.
     is_same_split = own.parallel.fsdp == job.parallel.fsdp and own.parallel.pipeline == job.parallel.pipeline
     if job.via != "servers" and not is_same_split:
         raise JobError(what, f'via = "{job.via}" needs the same split on all workers: use it, or via = "servers"')
     return own
 
 
-def count_workers(job: Job, place: RankInfo) -> int:
+def count_workers(job: Job, launched: RankInfo) -> int:
     """Return the number of workers that the processes of torchrun, srun or mpirun form.
 
     Raises:
@@ -89,34 +95,37 @@ def count_workers(job: Job, place: RankInfo) -> int:
     """
     size = job.parallel.ranks
     if job.machines > 1:
-        what = f"machines = {job.machines} under {place.launcher}, which connects the processes itself"
+        what = f"machines = {job.machines} under {launched.launcher}, which connects the processes itself"
         raise JobError(what, f"set only pipeline = {size}, or use `paceline serve` and `paceline join`")
-    if place.world % size:
-        what = f"the world size of {place.launcher} is {place.world}, but parallel = {job.parallel} needs {size} ranks"
-        next_multiple = math.ceil(place.world / size) * size
+    if launched.world % size:
+        world_size = f"the world size of {launched.launcher} is {launched.world}"
+        what = f"{world_size}, but parallel = {job.parallel} needs {size} ranks"
+        next_multiple = math.ceil(launched.world / size) * size
         raise JobError(f"{what} for each worker", f"start a multiple of {size}, such as {next_multiple}")
-    return place.world // size
+    return launched.world // size
 
 
 def join_launched(
-    invited: str, place: RankInfo, job: Job, acquire: Callable[[int], Slot], launch_id: str = ""
+    invitation: str, launched: RankInfo, job: Job, acquire: Callable[[int], Slot], launch_id: str = ""
 ) -> JoinedRank:
     """Join as a process of torchrun, srun or mpirun, whose consecutive ranks form the workers of `job`.
 
+    With two ranks in a worker, the launcher's ranks 0 and 1 are one worker, and 2 and 3 the next. 0 and 2 lead.
+
     Args:
-        invited: The run's invitation.
-        place: This process's position among those of the launcher.
+        invitation: The run's invitation, as text.
+        launched: This process's position among those of the launcher.
         job: The settings, whose `parallel` gives the number of ranks in a worker.
         acquire: Takes a slot, given the worker's index in this launch. Only leaders call it.
         launch_id: Keeps the keys of several launches apart if they join the same run.
     """
-    count_workers(job, place)  # It raises if the processes do not form whole workers.
-    worker_index, rank = divmod(place.rank, job.parallel.ranks)
+    count_workers(job, launched)  # It raises if the processes do not form whole workers.
+    worker_index, rank = divmod(launched.rank, job.parallel.ranks)
     key = f"{launch_id}/{worker_index}"  # All ranks of a worker derive the same key without talking to each other.
     if rank > 0:
-        return follow(invited, key, rank, place)
-    has_several_hosts = place.local_world < place.world
-    return lead(acquire(worker_index), key=key, place=place, may_span_hosts=has_several_hosts)
+        return follow(invitation, key, rank, launched)
+    has_several_hosts = launched.local_world < launched.world
+    return lead(acquire(worker_index), key=key, launched=launched, may_span_hosts=has_several_hosts)
 
 
 # The leader -----------------------------------------------------------------------------------------------------------
@@ -126,16 +135,16 @@ def lead(
     slot: Slot,
     start_followers: StartFollowers | None = None,
     key: str = "",
-    place: RankInfo | None = None,
+    launched: RankInfo | None = None,
     may_span_hosts: bool = False,
 ) -> JoinedRank:
     """Become rank 0 of the slot's worker, and wait for its followers. A worker of one rank is complete already.
 
     Args:
-        slot: The place that server 0 has granted. An error here gives it back.
+        slot: What server 0 has granted, with the run's spec and the `link` to that server. An error gives it back.
         start_followers: Starts the followers, unless a launcher has done so.
         key: The name under which the followers ask for this leader. By default, it is random.
-        place: This process's position under torchrun, srun or mpirun.
+        launched: This process's position under torchrun, srun or mpirun.
         may_span_hosts: Whether followers may be on other hosts. Otherwise the leader listens only on loopback.
 
     Raises:
@@ -150,29 +159,32 @@ def lead(
     key = key or secrets.token_hex(8)
 
     with slot.released_on_error():
-        group = _create_group(job, worker=spec.index, rank=0, leader_local_rank=spec.local_rank, place=place)
-        with group.starting():
+        group = _create_group(job, worker=spec.index, rank=0, leader_local_rank=spec.local_rank, launched=launched)
+        with group.starting():  # An error in this block reaches the other ranks, and closes the group.
             host = reachable_host(server_link, job) if may_span_hosts else "127.0.0.1"
-            listener, address = transport.bind(transport.network_address(host, 0, job.tls))
+            any_free_port = 0
+            listener, address = transport.bind(transport.network_address(host, any_free_port, job.tls))
             announcement = m.Leader(
                 key=key, address=address, worker=spec.index, job=spec.job, local_rank=spec.local_rank
             )
-            # The followers may need longer to start than the slot's lease lasts, so a thread sends heartbeats.
+            # Server 0 takes a slot back after `lease_s` of silence, and the followers may need longer to start. So this
+            # sends the announcement, and then heartbeats from a thread.
             with holding_slot(server_link, announcement, period_s=job.lease_s / 4):
                 check_followers = None if start_followers is None else start_followers(key, group)
-                check = functools.partial(_check_start, server_link, check_followers)
-                group.lead(listener, _worker_token(spec.token, key), check)
-                spec = share_spec(group, spec, spec.token, place)
+                check = functools.partial(_check_followers_can_arrive, server_link, check_followers)
+                group.lead(listener, _worker_token(spec.token, key), check)  # It returns once all have connected.
+                spec = share_spec(group, spec, spec.token, launched)
     return JoinedRank(slot._replace(spec=spec), group)
 
 
-def _check_start(server_link: socket.socket, check_followers: Callable[[], object] | None) -> None:
+def _check_followers_can_arrive(server_link: socket.socket, check_followers: Callable[[], object] | None) -> None:
     """Raise if the followers can never arrive. The leader calls this while it waits for them."""
     # Polling finds a closed link without reading from it. Only Linux has POLLRDHUP. On other systems, the next
     # heartbeat causes POLLHUP, which `poll` always reports.
     poller = select.poll()
     poller.register(server_link, getattr(select, "POLLRDHUP", 0))
-    if poller.poll(0):
+    is_link_closed = bool(poller.poll(0))
+    if is_link_closed:
         # A restarted server does not know this leader, so the followers would ask for it in vain.
         raise RestartRequired("server 0 closed the link while the ranks of this worker were starting", RESTART_FIX)
     if check_followers is not None:
@@ -182,23 +194,28 @@ def _check_start(server_link: socket.socket, check_followers: Callable[[], objec
 # The followers --------------------------------------------------------------------------------------------------------
 
 
-def follow(invited: str, key: str, rank: int, place: RankInfo | None = None) -> JoinedRank:
+def follow(invitation: str, key: str, rank: int, launched: RankInfo | None = None) -> JoinedRank:
     """Become rank `rank` of the worker whose leader announces `key`. The other arguments are as in `join_launched`.
 
     Raises:
         TimedOut: The leader could not be reached within the job's `start_s`.
     """
-    run = Invitation.read(invited)
-    group, job = _reach_leader(run, key, rank, place)
+    run = Invitation.read(invitation)
+    group, job = _reach_leader(run, key, rank, launched)
     with group.starting():
-        spec = share_spec(group, None, run.token, place)
+        spec = share_spec(group, None, run.token, launched)
     lifecycle = _leave_signals_to_leader(group, job)
+    # A follower has no slot of its own, so this one describes its leader's, without the link to server 0.
     slot = Slot(spec=spec, link=None, folder=RunFolder(Path(spec.folder)), log=follower_log(spec))
     return JoinedRank(slot, group, lifecycle)
 
 
 def _leave_signals_to_leader(group: RankGroup, job: Job) -> LifecycleDriver:
-    """Ignore Ctrl-C, which the leader handles for all ranks. If the run saves checkpoints, pass SIGTERM on to it."""
+    """Ignore Ctrl-C, which the leader handles for all ranks. If the run saves checkpoints, pass SIGTERM on to it.
+
+    Returns:
+        The object that answers this process's signals from now on.
+    """
     saves_checkpoints = any(job.saves)
     lifecycle = LifecycleDriver(Role.FOLLOWER, saves_checkpoints)
     lifecycle.pass_on_sigterm = lambda: group.links.send(Preempted())
@@ -208,7 +225,7 @@ def _leave_signals_to_leader(group: RankGroup, job: Job) -> LifecycleDriver:
     return lifecycle
 
 
-def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) -> tuple[RankGroup, Job]:
+def _reach_leader(run: Invitation, key: str, rank: int, launched: RankInfo | None) -> tuple[RankGroup, Job]:
     """Ask server 0 for the leader until it admits this rank. Return the complete group, and the worker's job."""
     began_s = time.monotonic()
     reason = "it has not joined the run"
@@ -218,7 +235,7 @@ def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) 
         if leader.address:  # It is empty until a leader has announced this key.
             configure_process(job.threads)
             group = _create_group(
-                job, worker=leader.worker, rank=rank, leader_local_rank=leader.local_rank, place=place
+                job, worker=leader.worker, rank=rank, leader_local_rank=leader.local_rank, launched=launched
             )
             try:
                 group.follow(leader.address, _worker_token(run.token, key))
@@ -238,44 +255,46 @@ def _reach_leader(run: Invitation, key: str, rank: int, place: RankInfo | None) 
 # All ranks ------------------------------------------------------------------------------------------------------------
 
 
-def _create_group(job: Job, worker: int, rank: int, leader_local_rank: int, place: RankInfo | None) -> RankGroup:
+def _create_group(job: Job, worker: int, rank: int, leader_local_rank: int, launched: RankInfo | None) -> RankGroup:
     """Create this rank's end of the worker's connections. Its local rank, as under torchrun, selects its device."""
-    if place is not None and place.has_local_rank:
-        local_rank = place.local_rank
-    elif leader_local_rank >= 0:  # Server 0 has given the leader an index within its host.
+    if launched is not None and launched.has_local_rank:
+        local_rank = launched.local_rank
+    elif leader_local_rank >= 0:  # Server 0 has given the leader an index within its host. Otherwise it is -1.
         local_rank = leader_local_rank + rank
     else:
         local_rank = worker * job.parallel.ranks + rank
     return RankGroup(job, worker=worker, rank=rank, local_rank=local_rank)
 
 
-def share_spec(group: GroupLifetime, spec: ProcessSpec | None, token: bytes, place: RankInfo | None) -> ProcessSpec:
+def share_spec(group: GroupLifetime, spec: ProcessSpec | None, token: bytes, launched: RankInfo | None) -> ProcessSpec:
     """Give all ranks the leader's spec, their share of the CPU cores, and any checkpoint. This is a collective.
 
     Args:
         group: The connected ranks.
         spec: On the leader, its description of the run: the job, the folder and the servers. Followers pass None.
         token: The run's secret, which each rank knows from its invitation.
-        place: This process's position under torchrun, srun or mpirun.
+        launched: This process's position under torchrun, srun or mpirun.
 
     Returns:
         The leader's spec with this rank's own number, threads and checkpoint folder.
     """
-    mesh = group.mesh
+    mesh = group.mesh  # It offers the collectives among this worker's ranks. Each call has a name.
     # `torch.distributed` encrypts nothing, so the token is not sent.
     without_token = None if spec is None else msgspec.structs.replace(spec, token=b"")
     shared = mesh.broadcast(without_token, name="spec", kind=ProcessSpec)
 
     own_host = transport.host()
     ranks_here = mesh.all_gather("hosts", own_host).count(own_host)
-    launched_here = 1 if place is None else place.local_world  # It includes the processes of other workers.
-    share_cores(max(ranks_here, launched_here), torch.get_num_threads())
+    launched_here = 1 if launched is None else launched.local_world  # It includes the processes of other workers.
+    processes_here = max(ranks_here, launched_here)
+    share_cores(processes_here, torch.get_num_threads())  # It sets PyTorch's number of threads.
 
     spans_hosts = ranks_here < mesh.size
-    if shared.checkpoint and spans_hosts:  # The folder is on the leader's host.
-        checkpoint = copy_to_followers(mesh, shared.checkpoint, shared.index, group.cleanup)
+    if shared.checkpoint and spans_hosts:  # The checkpoint to resume from is a folder on the leader's host.
+        worker_index = shared.index
+        checkpoint = copy_to_followers(mesh, shared.checkpoint, worker_index, group.cleanup)
         shared = msgspec.structs.replace(shared, checkpoint=checkpoint)
-    if isinstance(group, RankGroup):  # A group of machines has no process groups to close.
+    if isinstance(group, RankGroup):  # The groups of `joined_machine.py` do not use `torch.distributed`.
         atexit.register(_close_mesh, group, owner_pid=os.getpid())
     return msgspec.structs.replace(shared, rank=mesh.rank, token=token, threads=torch.get_num_threads())
 

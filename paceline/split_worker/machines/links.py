@@ -2,15 +2,16 @@
 
 Machines that train together meet at *server 0*, the run's main server. Each sends it a `MachineHello`. Once all have
 arrived, the server answers with a `Roster` of their ranks and addresses, and the machines dial each other.
-`MachineGroup` in `group.py`, or a rank of a `ddp` run, creates the `MachineLinks`. Gradients and all other messages
+`MachineGroup` in `group.py`, or `runtime/ddp/rank.py`, creates the `MachineLinks`. Gradients and all other messages
 then travel through its `post`.
 
 - A *link* is one connection. The *route* to a peer is the oldest direct link to it. Without one, it is the link to
   server 0, which relays.
 - A *stream* (`MachineStream`) is the ordered sequence of messages to and from one peer. It divides them into numbered
   *segments*, and keeps each until the peer has acknowledged it. A link may thus drop, and the route may change, at any
-  moment: the stream is *rewound*, and sends the unacknowledged segments again.
-- *Siblings* are the devices of one `paceline join`, each of which is a machine. They talk only through Unix sockets.
+  moment: the stream then sends the unacknowledged segments again. At most a *window* of bytes is unacknowledged.
+- One `paceline join` on a host with several GPUs starts a process for each, and each counts as a machine. These are
+  *siblings*. They talk to each other only through Unix sockets, and never through server 0.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ import os
 import socket
 import threading
 import time
-from collections import defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
 
@@ -39,6 +39,7 @@ from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, WINDOW_BYTES, MachineStream
 from paceline.protocol.status import Status
+from paceline.split_worker.machines.emulated_network import EmulatedNetwork
 from paceline.split_worker.ranks.links import close_in_forks
 
 POLL_S = 0.005
@@ -69,7 +70,8 @@ class MachineLinks:
 
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
-        on_server: Receives server 0's first `Roster`, and its `StandBy`, `Abort` and `Shutdown`.
+        on_server: Receives the messages of server 0 that the owner must act on: the first `Roster`, `StandBy`, `Abort`
+            and `Shutdown`.
         on_lost: Receives the error if server 0 stays unreachable, or if a message does not fit in memory.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
         refused_s: For how long to keep dialling server 0 while its port is closed. A run with checkpoints has no such
@@ -79,7 +81,7 @@ class MachineLinks:
     """
 
     _peer_token: bytes
-    """Authenticates the direct links. It is derived from the roster's group, so no other group's machine can enter."""
+    """Authenticates the direct links. It depends on the roster's `group` id, so only its machines can connect."""
 
     def __init__(
         self, job: Job, sock: socket.socket, address: str, token: bytes, hello: m.MachineHello, socket_folder: str = ""
@@ -88,7 +90,8 @@ class MachineLinks:
         self.on_server: Callable[[m.Message], object] = lambda _: None
         self.on_lost: Callable[[PacelineError], object] = lambda _: None
         self.is_offline = False
-        self.refused_s = math.inf if any(job.saves) else REFUSED_S
+        saves_checkpoints = any(job.saves)
+        self.refused_s = math.inf if saves_checkpoints else REFUSED_S
         self.loop = transport.EventLoop()
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
@@ -99,27 +102,28 @@ class MachineLinks:
         self._token = token
         self._socket_folder = Path(socket_folder)
 
-        listener, own_address = transport.bind(transport.network_address(reachable_host(sock, job), 0, job.tls))
+        any_free_port = 0
+        wanted_address = transport.network_address(reachable_host(sock, job), any_free_port, job.tls)
+        listener, own_address = transport.bind(wanted_address)
         self._listeners = [listener]
-        if hello.device is not None:
+        if hello.device is not None:  # This machine is one of several devices of a `paceline join`.
             self._listeners.append(self._bind_for_siblings(hello.device.index))
         for listener in self._listeners:
             close_in_forks(listener)
         self._hello = msgspec.structs.replace(hello, address=own_address, name=socket.gethostname(), pid=os.getpid())
 
         self._server: Link | None = None
+        """The link to server 0, or None while there is none."""
         self._direct: dict[int, list[Link]] = {}
         """The direct links to each peer, oldest first. There can be several, because both ends dial."""
         self._backlogged: set[Link] = set()
         """The direct links whose stream holds back segments until they have drained."""
         self._unreported_bytes = 0
-        self._ticked_s = time.monotonic()
-        self._paused_at_s = math.inf
-        """When server 0 reported that the run waits for a disconnected machine, or infinity if it does not."""
-        self._emulated_free_s: dict[int, float] = {}
-        """By peer, when the emulated link will have finished its transfers so far."""
-        self._delayed: defaultdict[int, deque[tuple[m.Segment, memoryview]]] = defaultdict(deque)
-        """By peer, the segments that have arrived, but are still on their way over the emulated link."""
+        """The bytes posted to other machines since `_report_traffic`."""
+        self._last_tick_s = time.monotonic()
+        self._paused_since_s: float | None = None
+        """When server 0 reported that the run waits for a disconnected machine, or None if it does not."""
+        self._emulated_network: EmulatedNetwork | None = None
         self._is_ending = threading.Event()
         """Is set once this machine leaves or the run ends. A lost link to server 0 is then not dialled again."""
         self._thread = threading.Thread(
@@ -158,7 +162,7 @@ class MachineLinks:
             pass
 
     def has_room(self, peer: int) -> bool:
-        """Return whether less than two windows are queued for `peer`. A window is the most that may be in flight."""
+        """Return whether less than two windows are queued for `peer`."""
         return self.streams[peer].queued_bytes < 2 * WINDOW_BYTES
 
     @property
@@ -168,14 +172,15 @@ class MachineLinks:
 
     def paused_s(self) -> float:
         """Return for how long server 0 has been waiting for a disconnected machine."""
-        return max(0.0, time.monotonic() - self._paused_at_s)
+        since_s = self._paused_since_s  # The loop's thread may change it.
+        return 0.0 if since_s is None else time.monotonic() - since_s
 
     def is_direct(self, peer: int) -> bool:
         """Return whether messages reach `peer` without passing through server 0."""
         return bool(self._direct.get(peer))
 
     def stop_reconnecting(self) -> None:
-        """Stay offline. The direct connections remain until `close`."""
+        """Do not dial server 0 again if its link drops. The existing links remain until `close`."""
         self._is_ending.set()
 
     def close(self) -> None:
@@ -216,10 +221,13 @@ class MachineLinks:
             return direct[0]
         return None if peer in self.siblings else self._server
 
-    def _flush(self, peer: int, must_rewind: bool = False) -> None:
-        """Pass the stream's due segments to its route. `must_rewind` says that those in flight may have been lost."""
-        if must_rewind:
-            self.streams[peer].rewind()
+    def _resend(self, peer: int) -> None:
+        """Send all unacknowledged segments again, because those in flight may have been lost."""
+        self.streams[peer].rewind()
+        self._flush(peer)
+
+    def _flush(self, peer: int) -> None:
+        """Pass the segments that the stream's window allows to its route."""
         route = self._route(peer)
         if route is None or route in self._backlogged:
             return  # The segments stay in the stream until a link arrives or drains.
@@ -271,12 +279,11 @@ class MachineLinks:
     def _on_segment(self, link: Link, segment: m.Segment, payload: memoryview) -> None:
         if segment.source not in self.streams:
             raise FrameError(f"a segment came from the unknown machine {segment.source}")
-        if (
-            link is not self._server and link.peer is None
-        ):  # The first segment on an accepted link says who has dialled.
+        is_from_unknown_caller = link is not self._server and link.peer is None
+        if is_from_unknown_caller:  # The first segment on an accepted link says who has dialled.
             self._add_direct(link, segment.source)
-        if self._job.network and segment.source != m.SERVER:
-            self._receive_later(segment, payload)
+        if self._emulated_network is not None and segment.source != m.SERVER:
+            self._emulated_network.delay(segment, payload)
         else:
             self._receive(segment, payload)
 
@@ -289,40 +296,20 @@ class MachineLinks:
         # The segment may have made room in the window, or may need an acknowledgement.
         self._flush(segment.source)
 
-    def _receive_later(self, segment: m.Segment, payload: memoryview) -> None:
-        """Emulate the slower network that the job's `network` setting describes."""
-        # Timers can swap if this thread is preempted, and a segment that overtakes another would be dropped. So each
-        # timer takes the oldest segment, and not the one that it was set for.
-        delayed = self._delayed[segment.source]
-        delayed.append((segment, payload))
-        delay_s = self._book_emulated_transfer(segment.source, len(payload))
-        self.loop.call_after(delay_s, lambda: self._receive(*delayed.popleft()))
-
-    def _book_emulated_transfer(self, peer: int, nbytes: int) -> float:
-        """Queue a segment behind the earlier ones on the emulated link, and return the seconds until it arrives."""
-        assert self.roster is not None
-        ends = [self._job.paths.of("worker", rank) for rank in (peer, self.roster.rank)]
-        now_s = time.monotonic()
-        transfer_s = 8 * nbytes / min(end.bits_per_s for end in ends)
-        latency_s = max(end.delay_s for end in ends)
-        starts_s = max(self._emulated_free_s.get(peer, 0.0), now_s)
-        self._emulated_free_s[peer] = starts_s + transfer_s
-        return self._emulated_free_s[peer] + latency_s - now_s
-
     # Silent and closed links ------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Send heartbeats and acknowledgements, and close the links that have been silent for the job's `lease_s`."""
+        """Send heartbeats and acknowledgements, and close silent links. This runs four times per heartbeat timeout."""
         now_s = time.monotonic()
-        lease_s = self._job.lease_s
+        timeout_s = self._job.lease_s
         # A late tick means that this process was suspended and could not read. Its links then get one more period.
-        was_awake = now_s - self._ticked_s < lease_s / 2
-        self._ticked_s = now_s
+        was_awake = now_s - self._last_tick_s < timeout_s / 2
+        self._last_tick_s = now_s
 
         for link in self._all_links():
             link.send(m.Heartbeat())
             silent_s = now_s - link.last_received
-            if was_awake and silent_s > lease_s:
+            if was_awake and silent_s > timeout_s:
                 link.close(TimeoutError(f"it was silent for {silent_s:.1f} s"))
         for peer in self.streams:  # A stream does not acknowledge small messages by itself.
             self.acknowledge(peer)
@@ -346,7 +333,10 @@ class MachineLinks:
             was_route = self._direct[link.peer][0] is link
             self._direct[link.peer].remove(link)
             self._backlogged.discard(link)
-            self._flush(link.peer, must_rewind=was_route)
+            if was_route:
+                self._resend(link.peer)
+            else:
+                self._flush(link.peer)
 
     # The connection to server 0 ---------------------------------------------------------------------------------------
 
@@ -357,6 +347,7 @@ class MachineLinks:
             return
         self._server = self._attach(sock)
         self.is_offline = False
+        # `joined_status` holds the state that server 0 has last reported, such as that this machine is only a spare.
         self._server.send(msgspec.structs.replace(self._hello, is_spare=joined_status.is_spare))
 
     def _on_roster(self, roster: m.Roster) -> None:
@@ -366,13 +357,15 @@ class MachineLinks:
         # Server 0 drops the segments that it cannot forward, so the relayed streams may have lost some meanwhile.
         for peer in self.streams:
             if not self.is_direct(peer):
-                self._flush(peer, must_rewind=True)
+                self._resend(peer)
         self._dial_peers()
 
     def _enter_group(self, roster: m.Roster) -> None:
         """Create a stream for each peer, and begin to accept their direct links."""
         self._hello = msgspec.structs.replace(self._hello, group=roster.group)  # A reconnection must name the group.
         self.roster = roster
+        if self._job.network:
+            self._emulated_network = EmulatedNetwork(self._job, roster.rank, self.loop, self._receive)
         machines = [peer for peer in range(len(roster.hosts)) if peer != roster.rank]
         self.streams = {peer: MachineStream(roster.rank, peer) for peer in [m.SERVER, *machines]}
         self._peer_token = hmac.digest(self._token, roster.group.encode(), "sha256")
@@ -383,15 +376,16 @@ class MachineLinks:
     def _on_status(self, status: m.RunStatus) -> None:
         """Show the run's state to the user, and note when a pause has begun."""
         joined_status.show(Status(status.state, status.detail))
-        if status.state == "paused":
-            self._paused_at_s = min(self._paused_at_s, time.monotonic())
-        else:
-            self._paused_at_s = math.inf
+        if status.state != "paused":
+            self._paused_since_s = None
+        elif self._paused_since_s is None:
+            self._paused_since_s = time.monotonic()
 
     def _reconnect(self, reason: str) -> None:
         """Dial server 0 until it answers. Runs in a thread of its own."""
         dial = functools.partial(transport.connect_to_server, self._address, self._token, ATTEMPT_S)
         try:
+            # It gives up after the job's `reconnect_s`, and returns None if this machine leaves meanwhile.
             sock = redial(dial, reason, self._job.reconnect_s, self.refused_s, self._is_ending.is_set)
         except ServerLost as error:
             self.on_lost(error)
@@ -458,9 +452,12 @@ class MachineLinks:
         # This empty segment tells the other end who has dialled.
         link.send(m.Segment(source=self.roster.rank, target=peer, received=0))
         self._direct.setdefault(peer, []).append(link)
-        # On a new route, segments would overtake those that are still being relayed, and the peer would drop them.
         is_new_route = self._direct[peer] == [link]
-        self._flush(peer, must_rewind=is_new_route)
+        if is_new_route:
+            # Later segments would overtake those that are still being relayed, and the peer would drop them.
+            self._resend(peer)
+        else:
+            self._flush(peer)
 
 
 def reachable_host(link: socket.socket, job: Job) -> str:
@@ -470,9 +467,9 @@ def reachable_host(link: socket.socket, job: Job) -> str:
     uses loopback even if the peers are remote.
     """
     host = transport.own_host(link)
-    server_host, _ = job.place(0)
+    server_host, _ = job.place(0)  # The host and port on which server 0 listens.
     listens_everywhere = server_host in transport.WILDCARD_HOSTS
-    uses_ssh = bool(job.hosts) and not job.listen
+    uses_ssh = bool(job.hosts) and not job.listen  # Machines on `hosts` reach server 0 through ssh.
     if transport.is_loopback(host) and (listens_everywhere or uses_ssh):
         return transport.own_address()
     return host
