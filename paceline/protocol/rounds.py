@@ -86,8 +86,8 @@ class Rounds:
     """What each worker's next release will tell it."""
     deferred: set[Key] = field(default_factory=set)
     """The late contributions that the next update will use."""
-    awaited: dict[int, int] = field(default_factory=dict)
-    """The version from which each worker computed the contribution that it last reported to be blocked on."""
+    blocked_at_version: dict[int, int] = field(default_factory=dict)
+    """Each worker's version at its last `await_release`. An entry has no effect once the version has advanced."""
 
     def __post_init__(self) -> None:
         self.state = self.policy.initial()
@@ -99,16 +99,17 @@ class Rounds:
     @property
     def contributions_needed(self) -> int:
         """How many contributions the policy needs before it can act, provided that no worker leaves or pauses."""
-        return max(1, self.state.active_count) if self.policy.in_step else 1
+        is_synchronous = self.policy.in_step
+        return max(1, self.state.active_count) if is_synchronous else 1
 
     def join(self, worker: int) -> list[Outcome]:
         """Add a worker at the current version."""
         self.last_step[worker] = -1
-        return self.step(core.Joined(worker))
+        return self.feed(core.Joined(worker))
 
     def leave(self, worker: int) -> list[Outcome]:
         """Remove a worker and drop its pending contributions, except for deferred ones."""
-        outcomes = self.step(core.Left(worker))
+        outcomes = self.feed(core.Left(worker))
         for key in list(self.announced):
             if key[0] == worker and key not in self.deferred:
                 del self.announced[key]
@@ -132,7 +133,7 @@ class Rounds:
             weight=weight,
             part=optimizer_index,
         )
-        outcomes = self.step(core.Arrived(contribution))
+        outcomes = self.feed(core.Arrived(contribution))
         # The worker may have reported that it is blocked while its gradient was still on the way.
         return outcomes + self._end_grace_if_blocked(worker)
 
@@ -141,16 +142,17 @@ class Rounds:
 
         This ends the grace period, because any further wait for stragglers would keep this worker idle.
         """
-        self.awaited[worker] = version
+        self.blocked_at_version[worker] = version
         return self._end_grace_if_blocked(worker)
 
     def _end_grace_if_blocked(self, worker: int) -> list[Outcome]:
-        is_blocked_on_next_update = worker in self.state.pending and self.awaited.get(worker) == self.version
-        if not is_blocked_on_next_update:
+        has_unused_contribution = worker in self.state.pending
+        is_blocked = self.blocked_at_version.get(worker) == self.version
+        if not (has_unused_contribution and is_blocked):
             return []
-        return self.step(core.Due(self.version))
+        return self.feed(core.Due(self.version))  # The timer of the grace period sends the same event.
 
-    def step(self, event: core.Event) -> list[Outcome]:
+    def feed(self, event: core.Event) -> list[Outcome]:
         """Pass an event to the policy and return its decisions."""
         outcomes: list[Outcome] = []
         for action in self.policy.step(self.state, event):
@@ -183,7 +185,7 @@ class Rounds:
     def _add_release(self, outcomes: list[Outcome], worker: int, version: int) -> None:
         """Add a release to the update or the releases just before it, or else as an outcome of its own.
 
-        The servers then know the recipients of an update, and send them each part of the weights as soon as it is done.
+        The servers then know the recipients of an update, and send them new weights while it is still in progress.
         """
         receipt = self.receipts.pop(worker, NO_RECEIPT)
         release = m.Release(

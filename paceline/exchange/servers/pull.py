@@ -5,80 +5,28 @@ of one or more tensors. A chunk is *missing* from when the worker learns of the 
 
 `ServerExchange` in `worker.py` owns the `Puller`, and calls `begin` at the end of `optimizer.step()`. Normally that
 waits for all chunks. With `overlap = "full"` it returns at once, so that the download overlaps with the next forward
-pass. The hooks from `install_hooks` then make each module wait for its own chunks.
+pass. The hooks in `weight_hooks.py` then make each module wait for its own chunks.
+
+A wait goes through `ServerProtocol`, which rejoins the run if this worker has timed out. The protocol does no I/O, but
+yields commands. So `wait_for` runs the protocol, which yields `ReceiveWeights` to `execute`, which calls `receive`.
 """
 
 from __future__ import annotations
 
-import functools
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from torch import nn
 
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.exchange.client.connection import Client
 from paceline.exchange.servers.shared_memory import GradientSegment
+from paceline.exchange.servers.weight_hooks import install_weight_hooks
 from paceline.exchange.servers.weight_receiver import WeightReceiver
 from paceline.model.replica.cpu import Replica
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Command
 from paceline.protocol.worker.servers import ReceiveWeights, ServerProtocol, Upload
-from paceline.torch_private import (
-    forward_hooks,
-    forward_pre_hooks,
-    own_parameters,
-    set_forward_hooks,
-    set_forward_pre_hooks,
-    set_own_parameters,
-)
-
-
-class AwaitedParameters(dict[str, "nn.Parameter | None"]):
-    """Replaces `module._parameters`, so that reading a parameter waits for its new weights.
-
-    A forward hook is not enough, because a script or another module can read `module.weight` without calling `module`.
-    Copies and pickles of the model get a plain dictionary.
-    """
-
-    def __init__(self, inner: dict[str, nn.Parameter | None], wait: Callable[[], None]) -> None:
-        super().__init__(inner)
-        self._wait = wait
-
-    def __getitem__(self, name: str) -> nn.Parameter | None:
-        self._wait()
-        return super().__getitem__(name)
-
-    def items(self) -> Any:
-        self._wait()
-        return super().items()
-
-    def values(self) -> Any:
-        self._wait()
-        return super().values()
-
-    def __reduce__(self) -> Any:
-        return dict, (dict(self.items()),)
-
-
-class Hooks(OrderedDict[int, Any]):
-    """A module's hook dictionary that omits each `WaitHook`, so that the model can still be copied and pickled."""
-
-    def __reduce__(self) -> Any:
-        others = [(key, hook) for key, hook in self.items() if not isinstance(hook, WaitHook)]
-        return OrderedDict, (others,)
-
-
-class WaitHook:
-    """A hook that calls `wait` and changes nothing."""
-
-    def __init__(self, wait: Callable[[], None]) -> None:
-        self._wait = wait
-
-    def __call__(self, *_: Any) -> None:
-        self._wait()
 
 
 class Puller:
@@ -88,7 +36,7 @@ class Puller:
         replica: The worker's model, seen as chunks.
         client: The connection to the servers.
         protocol: Knows which chunks are missing, and how to rejoin the run after a timeout.
-        values: Receives the chunks' bytes.
+        receiver: Receives the chunks' bytes.
         segment: This worker's shared memory, if servers on its host have mapped it.
         meter: Records the time spent waiting.
     """
@@ -98,7 +46,7 @@ class Puller:
         replica: Replica,
         client: Client,
         protocol: ServerProtocol,
-        values: WeightReceiver,
+        receiver: WeightReceiver,
         segment: GradientSegment | None,
         meter: Meter,
     ) -> None:
@@ -106,8 +54,9 @@ class Puller:
         self._layout = replica.layout
         self._client = client
         self._protocol = protocol
-        self._arrived = protocol.arrived
-        self._receiver = values
+        self._arrivals = protocol.arrived
+        """Its set `missing` grows when the protocol learns of an update, and shrinks in `receiver.wait()`."""
+        self._receiver = receiver
         self._segment = segment
         self._meter = meter
         self._has_hooks = False
@@ -117,47 +66,9 @@ class Puller:
         """How long the worker computed after the last `begin`, until it needed some of the new weights."""
 
     def install_hooks(self, model: nn.Module) -> None:
-        """Defer waiting to the forward passes of the model, or of each model in a ModuleList.
-
-        A module with parameters waits for their chunks when it is called. The whole model first waits for the buffers,
-        and for the parameters of modules that have never been called. At its end, it waits for all that is left.
-        """
+        """Make `begin` return at once, and the model's forward pass wait for each chunk where it needs it."""
         self._has_hooks = True
-        tensor_count = len(self._replica.spec.tensors)
-        tensor_by_id = {id(self._replica.parameter(tensor)): tensor for tensor in range(tensor_count)}
-        buffer_chunks: set[int] = set()
-        chunks_by_tensor: dict[int, set[int]] = {}
-        for chunk in self._layout.chunks:
-            if chunk.kind == "buffer":
-                buffer_chunks.add(chunk.index)
-                continue
-            for span in chunk.slices:
-                chunks_by_tensor.setdefault(span.tensor, set()).add(chunk.index)
-
-        uncalled_tensors = set(chunks_by_tensor)  # Each module removes its own when it is called.
-        roots = list(model) if isinstance(model, nn.ModuleList) else [model]
-        for module in model.modules():
-            tensors = {tensor_by_id[id(parameter)] for parameter in module.parameters(recurse=False)}
-            if not tensors and module not in roots:
-                continue
-            chunks = set().union(*(chunks_by_tensor[tensor] for tensor in tensors))
-            before_module = functools.partial(self._before_module, chunks, tensors, uncalled_tensors)
-            set_forward_pre_hooks(module, Hooks(forward_pre_hooks(module)))
-            module.register_forward_pre_hook(WaitHook(before_module))
-            wait = functools.partial(self.wait_for, chunks)
-            set_own_parameters(module, AwaitedParameters(own_parameters(module), wait))
-
-        def before_root() -> None:
-            self.wait_for(buffer_chunks.union(*(chunks_by_tensor[tensor] for tensor in uncalled_tensors)))
-
-        for root in roots:
-            root.register_forward_pre_hook(WaitHook(before_root), prepend=True)
-            set_forward_hooks(root, Hooks(forward_hooks(root)))
-            root.register_forward_hook(WaitHook(self.finish))
-
-    def _before_module(self, chunks: set[int], tensors: set[int], uncalled_tensors: set[int]) -> None:
-        uncalled_tensors.difference_update(tensors)
-        self.wait_for(chunks)
+        install_weight_hooks(model, self._replica, wait_for=self.wait_for, wait_for_all=self.finish)
 
     def begin(self) -> None:
         """Wait for a step's new weights, unless the forward hooks will."""
@@ -167,11 +78,11 @@ class Puller:
 
     def finish(self) -> None:
         """Wait for all missing chunks."""
-        self.wait_for(self._arrived.missing)
+        self.wait_for(self._arrivals.missing)
 
     def wait_for(self, chunks: set[int]) -> None:
-        """Wait for these chunks. The protocol rejoins if this worker has timed out, and leads to `receive`."""
-        if self._arrived.missing & chunks:
+        """Wait until the chunks with these indices are loaded. Rejoin the run if this worker has timed out."""
+        if self._arrivals.missing & chunks:
             self._client.run(self._protocol.wait_for(chunks), self.execute)
 
     def execute(self, command: Command) -> None:
@@ -187,21 +98,25 @@ class Puller:
             self.deferred_s = time.perf_counter() - self._begun_s
             self._begun_s = None
         with self._meter.waiting():
-            while self._arrived.missing & chunks:
+            while self._arrivals.missing & chunks:
                 for message, source in self._receiver.wait():
                     if source is None:  # The model already holds these values.
                         continue
                     chunk = self._layout.chunks[message.chunk]
-                    # Each optimizer's weights come with the buffers, and only those of the newest update apply.
-                    if chunk.kind != "buffer" or chunk.optimizer_index == self._arrived.newest:
+                    # With several optimizers, each one's weights come with a copy of the module buffers. Only the
+                    # copy of the optimizer that was updated last (`newest`) is valid.
+                    is_outdated = chunk.kind == "buffer" and chunk.optimizer_index != self._arrivals.newest
+                    if not is_outdated:
                         self._replica.load(chunk, source)
-        if self._arrived.missing:
-            return
-        self._replica.finish_load()
+        if not self._arrivals.missing:
+            self._on_all_loaded()
+
+    def _on_all_loaded(self) -> None:
+        self._replica.finish_load()  # It samples the weights, to notice if the script changes them later.
         if self._segment is not None:
             # The weights are copied out of the servers' shared memory, so the servers may overwrite it.
-            for server, number in self._receiver.sent.items():
-                self._segment.acknowledge(server, number)
+            for server, last_transfer in self._receiver.sent.items():
+                self._segment.acknowledge(server, last_transfer)
 
 
 def upload(client: Client, replica: Replica, indices: Sequence[int] | None = None) -> None:

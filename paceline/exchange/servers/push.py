@@ -6,8 +6,9 @@ in place of gradients. `ServerExchange` in `worker.py` owns the `Pusher`, whose 
 
 1. `on_gradient`, from a hook on each parameter, sends a chunk *early*, as soon as backward has produced all of it.
 2. `finish`, in `optimizer.step()`, sends the other chunks. It also resends those that have changed since, as after a
-   second backward pass, unscaling or clipping. `resend_counts` lets the coordinator wait for these.
-3. `commit_residuals` follows if the gradient was not discarded, and `reset` in any case.
+   second backward pass, unscaling or clipping. The worker reports `resend_counts` to the *coordinator*, the process
+   that orders the servers' updates, so that it waits for the resent chunks.
+3. `commit_residuals` follows if the coordinator did not discard the gradient, and `reset` in any case.
 
 A *residual* is the error that compression has left in a chunk. It is added to that chunk's next gradient.
 """
@@ -35,7 +36,8 @@ from paceline.exchange.servers.shared_memory import GradientSegment
 from paceline.model.layout import Chunk
 from paceline.model.replica.cpu import Replica
 from paceline.model.scratch import offload
-from paceline.model.tensor_bytes import as_bytes, bytes_to_read, dtype_of, from_bytes, on_gradient
+from paceline.model.tensor_bytes import as_bytes, bytes_to_read, dtype_of, from_bytes
+from paceline.model.tensor_bytes import on_gradient as register_gradient_hook
 from paceline.protocol import messages as m
 
 MAX_RESENT_STEPS = 2
@@ -44,8 +46,9 @@ MAX_RESENT_STEPS = 2
 Phase = tuple[int, int]
 """A place in the training loop: the optimizer whose parameters get gradients, and the optimizer that stepped last.
 
-Early sending can pay in one phase and not in another. In a GAN, the critic's gradients are used after a generator step,
-but those from the generator's backward pass, after a critic step, are discarded.
+With one optimizer, the only phase is (0, 0). In a GAN with critic 0 and generator 1, the critic gets gradients twice.
+Those of phase (0, 1) come from its own loss, and are worth sending early. Those of phase (0, 0) come from the
+generator's loss. The script zeroes them, so sending them is wasted.
 """
 
 
@@ -57,7 +60,8 @@ class SentChunk:
         total: The sum of its gradient's elements.
         residuals: The residuals to keep if this gradient is used.
         attempt: How often the chunk was sent before in this step. At the server, a higher attempt replaces a lower one.
-        gradients: If it was sent early, each slice's gradient with the values that were sent, to detect changes.
+        watched: Each slice's `.grad` with the values that were sent, to detect changes. It is empty unless the chunk
+            was sent early with all its slices.
         nbytes: The size of its payload, which is 0 in shared memory.
         queued_s: The `time.perf_counter` time at which it was queued.
     """
@@ -65,7 +69,7 @@ class SentChunk:
     total: float
     residuals: Residuals
     attempt: int
-    gradients: list[SentGradient]
+    watched: list[SentGradient]
     nbytes: int
     queued_s: float
 
@@ -73,15 +77,18 @@ class SentChunk:
 class Pusher:
     """Sends each step's gradients to the shards. `DevicePusher` overrides some private methods for models on a GPU.
 
+    A chunk takes one of two routes. For a server in `shared`, it is written to shared memory, and its message has no
+    payload. For any other server, it is encoded by `codec` and sent over a socket.
+
     Args:
         replica: The worker's model, seen as chunks.
         client: The connection to the servers.
         steps: The current step of each optimizer. The owner advances them in place.
         segment: This worker's shared memory, if servers on its host have mapped it.
-        shared: Those servers. They read gradients from `segment`, and the others get encoded chunks over a socket.
+        shared: The indices of those servers, which are also the indices of their shards.
         early: Whether to send chunks during the backward pass.
         codec: The compression of the chunks that travel over a socket.
-        frozen: Knows the module buffers as the servers last sent them.
+        frozen: Holds the module buffers as the servers last sent them, so that unchanged ones are not sent back.
     """
 
     def __init__(
@@ -97,19 +104,21 @@ class Pusher:
     ) -> None:
         self._replica = replica
         self._client = client
-        self._frozen = frozen
+        self._received_buffers = frozen
         self._steps = steps
         self._shared = shared
         self._sends_early = early
         self.is_paused = False
-        """While set, no gradient is sent before the step."""
+        """While set, no chunk is sent early. The owner sets it while `preset = "auto"` may change what is pushed."""
         self.codec = codec
         """Encodes the next chunks. It may be replaced at any time, and the residuals then carry over."""
 
+        # A chunk's kind is "param", "buffer" or "frozen". Frozen parameters have nothing to push.
         self._chunks = [chunk for chunk in replica.layout.chunks if chunk.kind != "frozen"]
         self._optimizer_chunks = [
             [chunk for chunk in self._chunks if chunk.optimizer_index == index] for index in range(len(steps))
         ]
+        """The chunks of each optimizer."""
 
         # These are keyed by the chunk's index.
         self._residuals: dict[int, Residuals] = {chunk.index: {} for chunk in self._chunks}
@@ -119,21 +128,24 @@ class Pusher:
         self._ready_slices: dict[int, int] = {}
         """How many of each chunk's slices have got a gradient since the last step."""
 
+        # These find the phases in which early sending is wasted.
         self._last_stepped = len(steps) - 1
+        """The optimizer that stepped last. It starts as if a whole iteration of the loop had just ended."""
         self._early_phases: dict[int, Phase] = {}
         """The phase in which each optimizer's chunks were sent early, until its step."""
-        self._resent_steps: Counter[Phase] = Counter()
+        self._resend_streaks: Counter[Phase] = Counter()
         """For each phase, the number of consecutive steps that had to resend what was sent in it."""
         if early:
             self._install_hooks()
 
     def _make_buffer(self, chunk: Chunk, segment: GradientSegment | None) -> Tensor | None:
-        """Allocate a buffer if the chunk goes to shared memory, joins several tensors, or is compared at the step."""
+        """Return the flat tensor into which a chunk is gathered, or None if it needs none."""
         dtype = dtype_of(chunk.dtype)
         if segment is not None and chunk.shard in self._shared:
             return from_bytes(segment.gradient(chunk.index, chunk.nbytes), dtype, (chunk.numel,))
+        # An early send needs a copy to compare with `.grad` at the step, and several slices must be concatenated.
         if self._sends_early or len(chunk.slices) > 1:
-            return offload(torch.empty(chunk.numel, dtype=dtype, device="cpu"))
+            return offload(torch.empty(chunk.numel, dtype=dtype, device="cpu"))  # A large one may be backed by a file.
         return None
 
     # During the backward pass -----------------------------------------------------------------------------------------
@@ -145,13 +157,14 @@ class Pusher:
                 for span in chunk.slices:
                     chunks_by_tensor.setdefault(span.tensor, []).append(chunk)
         for tensor, chunks in chunks_by_tensor.items():
-            on_gradient(self._replica.parameter(tensor), functools.partial(_gradient_hook, weakref.ref(self), chunks))
+            hook = functools.partial(_gradient_hook, weakref.ref(self), chunks)
+            register_gradient_hook(self._replica.parameter(tensor), hook)
 
     def on_gradient(self, chunks: list[Chunk]) -> None:
         """Record that the parameter in these chunks has got a gradient, and send the chunks that are now complete."""
         for chunk in chunks:
             phase = (chunk.optimizer_index, self._last_stepped)
-            if self.is_paused or self._resent_steps[phase] >= MAX_RESENT_STEPS:
+            if self.is_paused or self._resend_streaks[phase] >= MAX_RESENT_STEPS:
                 continue
             ready = self._ready_slices.get(chunk.index, 0) + 1
             self._ready_slices[chunk.index] = ready
@@ -179,6 +192,7 @@ class Pusher:
         shared_frames: list[ShardFrame] = []
         for chunk in self._optimizer_chunks[optimizer_index]:
             sent = self._sent.get(chunk.index)
+            # An early send took the values of `.grad`, so it is outdated if `gradients` replaces them.
             if sent is None or gradients is not None or self._has_changed(chunk, sent):
                 attempt = 0 if sent is None else sent.attempt + 1
                 frame = self._frame(chunk, gradients, attempt)
@@ -190,25 +204,25 @@ class Pusher:
                 is_finite = False
         if shared_frames:
             self._client.send_to_shards(shared_frames)
-        self._count_resent_step(optimizer_index)
+        self._update_resend_streak(optimizer_index)
         return is_finite
 
     def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
         """Return whether a chunk that was sent early must be sent again."""
-        if not sent.gradients:  # Some slices had no gradient, so nothing was kept to compare.
+        if not sent.watched:  # Some slices had no gradient, so nothing was kept to compare.
             return True
         current = (self._replica.gradient(span.tensor) for span in chunk.slices)
-        return any(map(SentGradient.is_changed, sent.gradients, current))
+        return any(map(SentGradient.is_changed, sent.watched, current))
 
-    def _count_resent_step(self, optimizer_index: int) -> None:
+    def _update_resend_streak(self, optimizer_index: int) -> None:
         """Note whether early sending was wasted in this step. `on_gradient` gives it up if that keeps happening."""
         phase = self._early_phases.pop(optimizer_index, None)
         if phase is None:
             return
         if self._was_resent(optimizer_index):
-            self._resent_steps[phase] += 1
+            self._resend_streaks[phase] += 1
         else:
-            self._resent_steps[phase] = 0
+            self._resend_streaks[phase] = 0
 
     def _was_resent(self, optimizer_index: int) -> bool:
         return bool(self.resend_counts(optimizer_index))
@@ -223,11 +237,11 @@ class Pusher:
         return counts
 
     def total(self, optimizer_index: int) -> float:
-        """Return the sum of all elements of the step's gradient, which reveals workers that have the same data."""
+        """Return the sum of the gradient's elements. Equal sums reveal workers that train on the same data."""
         return sum(self._sent[chunk.index].total for chunk in self._optimizer_chunks[optimizer_index])
 
     def upload(self, optimizer_index: int) -> tuple[int, float]:
-        """Return the bytes that this step has queued for the links, and the time at which it queued the last ones."""
+        """Measure this step's upload, to choose a codec: its bytes, and the time at which the last ones were queued."""
         chunks = self._optimizer_chunks[optimizer_index]
         sent = [self._sent[chunk.index] for chunk in chunks if chunk.index in self._sent]
         nbytes = sum(each.nbytes for each in sent)
@@ -265,9 +279,14 @@ class Pusher:
     def _frame(
         self, chunk: Chunk, gradients: Mapping[str, Tensor] | None, attempt: int = 0, early: bool = False
     ) -> ShardFrame:
-        """Gather and encode a chunk, record it as sent, and return the frame that the caller must send."""
+        """Gather and encode a chunk, and record it in `_sent`. The caller must send the result.
+
+        Returns:
+            The *frame*: the shard, the chunk's index, the message and its payload.
+        """
+        # `present` lists the slices that are in `values`. For example, (0, 2) omits slice 1, and None omits nothing.
         present, values = self._gather(chunk, gradients)
-        if chunk.kind == "buffer" and self._frozen.is_unchanged(chunk, [bytes_to_read(values)]):
+        if chunk.kind == "buffer" and self._received_buffers.is_unchanged(chunk, [bytes_to_read(values)]):
             # The server expects every chunk, but it already has the values of module buffers that have not changed.
             present = ()
             values = values[:0]
@@ -281,11 +300,12 @@ class Pusher:
             residuals = offloaded(residuals)
             payload = [as_bytes(blob) for blob in blobs]
 
+        has_all_slices = present is None
         self._sent[chunk.index] = SentChunk(
             total=total,
             residuals=residuals,
             attempt=attempt,
-            gradients=self._watch(chunk, values) if early and present is None else [],
+            watched=self._watch(chunk, values) if early and has_all_slices else [],
             nbytes=sum(part.nbytes for part in payload),
             queued_s=time.perf_counter(),
         )

@@ -3,12 +3,15 @@
 A server has no model. It has *chunks*: flat tensors that each join *slices* of one or more parameters. A slice is known
 by its *position* in the chunk. An `OptimizerUnit` makes `nn.Parameter`s of that memory, in one of three ways:
 
-- An optimizer that is not *elementwise* needs whole tensors. One unit covers all of its chunks on the server, and each
+- *Whole.* An *elementwise* optimizer, such as SGD or Adam, treats each element alone. It has one unit for each chunk,
+  and the whole chunk is one flat parameter, so that many small tensors share a kernel call.
+- *Split.* Once a step lacks the gradient of some slice, a whole chunk is split for good. PyTorch skips a parameter
+  without a gradient, so each slice then needs its own step count. It gets its own parameter, memory and optimizer.
+- *By tensor.* Any other optimizer needs the real tensors. One unit covers all of its chunks on the server, and each
   slice is a parameter with its original shape.
-- An elementwise optimizer, such as SGD or Adam, has one unit for each chunk. The whole chunk is one flat parameter, so
-  that many small tensors share a kernel call.
-- Once a step lacks the gradient of some slice, such a chunk is *split* for good. PyTorch skips a parameter without a
-  gradient, so each slice then needs its own parameter and step count.
+
+For example, a chunk with a 4x5 weight and a bias of 4 has 24 floats. As a whole, it is one parameter, padded to 32.
+Split, it is two, padded to 32 and 16. By tensor, it is two with the shapes (4, 5) and (4,).
 
 `ShardStore` calls `step` in every update. `state` and `set_state` serve checkpoints and scripts that use the state.
 """
@@ -42,15 +45,15 @@ class ParameterView:
     """A parameter that the optimizer steps, and where its values are in a chunk.
 
     Attributes:
-        parameter: It shares the chunk's memory, unless the view has its own `optimizer`.
+        parameter: It shares the chunk's memory, unless the chunk is split.
         group: The index of its param group.
         chunk: The index of the chunk.
         position: The position of its slice, or `WHOLE_CHUNK`.
         start: Its first element in the chunk.
         stop: The end of its elements. A whole chunk includes its padding.
         shape: The shape of these elements.
-        optimizer: Set in a split chunk. The parameter then has padded memory of its own, which is copied to the chunk
-            after each step.
+        own_optimizer: Set only in a split chunk. The parameter then has padded memory of its own, which is copied to
+            the chunk after each step.
     """
 
     parameter: Parameter
@@ -60,11 +63,11 @@ class ParameterView:
     start: int
     stop: int
     shape: tuple[int, ...]
-    optimizer: Optimizer | None = None
+    own_optimizer: Optimizer | None = None
 
 
 class StatePin:
-    """A token that makes optimizer state copy-on-write while it is alive."""
+    """A token that a checkpoint's writer holds. While it is alive, a step copies the state before changing it."""
 
     __slots__ = ("__weakref__",)
 
@@ -72,20 +75,26 @@ class StatePin:
 class OptimizerUnit:
     """Steps the user's optimizer over `chunks`.
 
-    Fused kernels round a partly filled vector register differently. The parameters of an elementwise optimizer are
-    therefore padded, whether or not the chunk is split, and both ways give bitwise identical results.
+    Fused kernels round a partly filled vector register differently. Whole and split parameters are therefore padded
+    with zeros to a multiple of 64 bytes, so that splitting changes no bit of the results.
+
+    Args:
+        spec: Describes the model's tensors and the user's optimizers.
+        chunks: Chunks of one optimizer. If that is elementwise, there is exactly one.
+        memory: Holds each chunk's values in a padded *block*. It is copy-on-write: if a block is still being read, as
+            by a socket, opening the chunk for writing moves it to a new block.
     """
 
     def __init__(self, spec: ModelSpec, chunks: Sequence[Chunk], memory: ShardMemory) -> None:
         self.chunks = tuple(chunks)
-        self._tensors = spec.tensors
-        self._spec = spec.optimizers[self.chunks[0].optimizer_index]
+        self._tensor_specs = spec.tensors
+        self._optimizer_spec = spec.optimizers[self.chunks[0].optimizer_index]
         self._memory = memory
         self._blocks = {chunk.index: memory.blocks[chunk.index] for chunk in chunks}
-        """Each chunk's padded memory as of the last step. Copy-on-write may have moved the chunk since."""
+        """Each chunk's block as of the last step. The chunk may have moved since."""
         self._views = self._make_views()
         self.optimizer = self._build(self._views)
-        """It is not stepped after a split."""
+        """The optimizer over all views. After a split, each view's `own_optimizer` is stepped instead."""
         self._is_split = False
         self._pin: weakref.ref[StatePin] | None = None
 
@@ -94,7 +103,7 @@ class OptimizerUnit:
     def _make_views(self) -> list[ParameterView]:
         views: list[ParameterView] = []
         for chunk in self.chunks:
-            if self._spec.elementwise:
+            if self._optimizer_spec.elementwise:
                 views.append(self._whole_view(chunk))
             else:
                 views += [self._slice_view(chunk, position) for position in range(len(chunk.slices))]
@@ -104,7 +113,7 @@ class OptimizerUnit:
         block = self._blocks[chunk.index]
         return ParameterView(
             parameter=Parameter(block),
-            group=self._tensors[chunk.slices[0].tensor].group,  # All slices of a chunk have the same param group.
+            group=self._tensor_specs[chunk.slices[0].tensor].group,  # All slices of a chunk have the same param group.
             chunk=chunk.index,
             position=WHOLE_CHUNK,
             start=0,
@@ -114,7 +123,7 @@ class OptimizerUnit:
 
     def _slice_view(self, chunk: Chunk, position: int) -> ParameterView:
         span = chunk.slices[position]
-        tensor = self._tensors[span.tensor]
+        tensor = self._tensor_specs[span.tensor]
         stop = span.offset + span.numel
         shape = tensor.shape if span.numel == tensor.numel else (span.numel,)
         return ParameterView(
@@ -129,14 +138,14 @@ class OptimizerUnit:
 
     def _build(self, views: Sequence[ParameterView]) -> Optimizer:
         """Build an instance of the user's optimizer over these parameters, with all of its param groups."""
-        groups: list[list[Parameter]] = [[] for _ in self._spec.groups]
+        groups: list[list[Parameter]] = [[] for _ in self._optimizer_spec.groups]
         for view in views:
             groups[view.group].append(view.parameter)
-        return rebuild.build(self._spec, groups, fuse=self._spec.elementwise)
+        return rebuild.build(self._optimizer_spec, groups, fuse=self._optimizer_spec.elementwise)
 
     def _split_slices(self) -> None:
-        """Give each slice its own parameter and optimizer, preserving the state, unless it already has a parameter."""
-        if not self._spec.elementwise or self._is_split:
+        """Split a whole chunk, preserving its state. Do nothing if each slice already has its own parameter."""
+        if not self._optimizer_spec.elementwise or self._is_split:
             return
         (chunk,) = self.chunks
         (whole,) = self._views
@@ -156,9 +165,9 @@ class OptimizerUnit:
                 stop=elements.stop,
                 shape=(span.numel,),
             )
-            view.optimizer = self._build([view])
+            view.own_optimizer = self._build([view])
             if state:
-                view.optimizer.state[view.parameter] = {
+                view.own_optimizer.state[view.parameter] = {
                     key: _slice_value(value, whole.parameter, elements, padded_numel) for key, value in state.items()
                 }
             self._views.append(view)
@@ -167,7 +176,7 @@ class OptimizerUnit:
         return [view for view in self._views if view.chunk == chunk.index]
 
     def _optimizer_of(self, view: ParameterView) -> Optimizer:
-        return view.optimizer or self.optimizer
+        return view.own_optimizer or self.optimizer
 
     # Stepping ---------------------------------------------------------------------------------------------------------
 
@@ -177,7 +186,8 @@ class OptimizerUnit:
         """Take one optimizer step. Slices without a gradient are skipped.
 
         Args:
-            sums: The gradients by chunk index, each with the positions of its slices. They may be padded.
+            sums: The gradients by chunk index. Each `Packed` has the flat `values` of the slices at its `positions`,
+                possibly with padding.
             groups: The hyperparameters of each param group.
             lr_scale: A factor for the learning rates.
 
@@ -186,14 +196,18 @@ class OptimizerUnit:
         """
         if self._live_pin() is not None:
             self._copy_state()
-        gradients = self._gradients_by_position(sums)
+        gradients = self._gradients_by_position(sums)  # This may split the chunk, which replaces `_views`.
         for chunk in self.chunks:
             self._make_writable(chunk.index)
         for view in self._views:
             view.parameter.grad = _gradient_of(view, gradients)
-        if not self._is_split:
+        if self._is_split:
+            self._step_slices(groups, lr_scale)
+        else:
             rebuild.step(self.optimizer, groups, lr_scale)
-            return
+
+    def _step_slices(self, groups: Sequence[Mapping[str, Any]], lr_scale: float) -> None:
+        """Step each slice of a split chunk that has a gradient, and copy its new values into the chunk."""
         for view in self._views:
             if view.parameter.grad is not None:
                 rebuild.step(self._optimizer_of(view), groups, lr_scale)
@@ -205,7 +219,8 @@ class OptimizerUnit:
         gradients: dict[tuple[int, int], Tensor] = {}
         for chunk in self.chunks:
             for packed in sums.get(chunk.index, ()):
-                if len(packed.positions) < len(chunk.slices):
+                lacks_slices = len(packed.positions) < len(chunk.slices)
+                if lacks_slices:
                     self._split_slices()
                     for position, values in packed.split(chunk).items():
                         gradients[chunk.index, position] = values
@@ -215,21 +230,24 @@ class OptimizerUnit:
 
     def _make_writable(self, index: int) -> None:
         """Open a chunk for writing, and repoint its parameters if copy-on-write has moved it."""
-        self._memory.writable(index)
+        self._memory.writable(index)  # This may move the chunk to a new block.
         block = self._memory.blocks[index]
         if block is self._blocks[index]:
             return
         self._blocks[index] = block
+        if self._is_split:  # Its parameters do not point into the block.
+            return
         for view in self._views:
-            if view.chunk == index and view.optimizer is None:
+            if view.chunk == index:
                 view.parameter.data = block[view.start : view.stop].view(view.shape)
 
     def reload(self, chunk: Chunk) -> None:
         """After a script has changed a chunk's values, copy them into the parameters that have memory of their own."""
+        if not self._is_split:
+            return
         for view in self._views_of(chunk):
-            if view.optimizer is not None:
-                values = self._memory.flats[chunk.index][view.start : view.stop]
-                view.parameter.detach()[: values.numel()].copy_(values)
+            values = self._memory.flats[chunk.index][view.start : view.stop]
+            view.parameter.detach()[: values.numel()].copy_(values)
 
     # Optimizer state --------------------------------------------------------------------------------------------------
 
@@ -262,12 +280,12 @@ class OptimizerUnit:
             state = self._optimizer_of(view).state.get(view.parameter)
             if not state:
                 continue
-            if not self._spec.elementwise:
+            if not self._optimizer_spec.elementwise:  # The state has the tensor's shape, and no padding.
                 states[view.position] = dict(state)
             elif view.position == WHOLE_CHUNK:
                 for position, span in enumerate(chunk.slices):
                     states[position] = _narrow_state(state, span.offset, span.offset + span.numel)
-            else:
+            else:  # The chunk is split, and only the padding has to go.
                 states[view.position] = _narrow_state(state, 0, view.stop - view.start)
         return states
 
@@ -284,7 +302,7 @@ class OptimizerUnit:
 
     def _padded_state(self, state: State, chunk: Chunk, view: ParameterView) -> State:
         """Pad the per-element tensors of a state like the view's parameter."""
-        if not self._spec.elementwise:
+        if not self._optimizer_spec.elementwise:
             return state
         numel = chunk.numel if view.position == WHOLE_CHUNK else view.stop - view.start
         padded: State = {}
@@ -300,13 +318,13 @@ class OptimizerUnit:
 def _gradient_of(view: ParameterView, gradients: Mapping[tuple[int, int], Tensor]) -> Tensor | None:
     """Return a view's gradient in the shape of its parameter, or None if it has none."""
     whole = gradients.get((view.chunk, WHOLE_CHUNK))
-    if whole is not None:
+    if whole is not None:  # The view takes its range, which for a whole chunk includes the padding.
         gradient = _padded(whole, view.stop)[view.start : view.stop]
     elif (view.chunk, view.position) in gradients:
         gradient = gradients[view.chunk, view.position]
     else:
         return None
-    if view.optimizer is not None:  # The parameter of a split chunk has padding of its own.
+    if view.own_optimizer is not None:  # The parameter of a split chunk has padding of its own.
         gradient = _padded(gradient, view.parameter.numel())
     return gradient.view(view.parameter.shape)
 

@@ -9,6 +9,7 @@ sparse embedding *tables*. `runtime/server/shard_driver.py` owns the `ShardStore
    the server can send them while it updates the rest. `payload` gives their bytes.
 
 The coordinator chooses the contributions and their coefficients, the *terms* of an update, equally for all shards.
+An *edit* is a script's change to the weights or optimizer state outside `optimizer.step()`.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class ShardStore:
         self.archived = {chunk.index for chunk in self.chunks if archive is not None and chunk.kind != "param"}
         """The chunks whose initial values are in the archive, so that no worker uploads them."""
         self._initial_revisions = dict.fromkeys(self.archived, 0)
-        """The count in `memory.revisions` at which each chunk had its initial values."""
+        """Each chunk's count of writes, `memory.revisions`, when it had its initial values."""
         self.memory = ShardMemory([chunk for chunk in self.chunks if chunk.index not in self.archived], make)
         for chunk in self.chunks:
             if chunk.kind == "buffer":  # Any update may change a buffer.
@@ -103,6 +104,7 @@ class ShardStore:
         self.units = self._make_units(spec) if updates else []
         """The optimizer instances, each over some of the chunks."""
         self.edits = PendingEdits(self.memory, self.units)
+        """The edits that workers have sent. The owner calls it directly."""
         self.staged = StagedGradients(decode)
         self.tables = [TableShard(table, shard, layout.shards) for table in spec.tables]
         self._reducer = GradientReducer(self.memory, self.tables, combine)
@@ -145,7 +147,8 @@ class ShardStore:
 
     def is_initial(self, chunk: Chunk) -> bool:
         """Return whether a chunk still has the values that were uploaded or archived at the start."""
-        if chunk.kind == "param" and self.versions[chunk.optimizer_index]:
+        is_trained = chunk.kind == "param" and self.versions[chunk.optimizer_index] > 0
+        if is_trained:
             return False
         return self._initial_revisions.get(chunk.index) == self.memory.revisions[chunk.index]
 
@@ -169,7 +172,10 @@ class ShardStore:
         return self.memory.snapshot(chunk.index)
 
     def remember(self, worker: int, optimizer_index: int = 0) -> None:
-        """Retain the weights from which `worker` computes its next gradient, to correct that if it is stale."""
+        """Retain the weights from which `worker` computes its next gradient.
+
+        If other updates come first, delay compensation corrects that gradient by how far the weights have moved.
+        """
         self.memory.remember(worker, [chunk.index for chunk in self._chunks_of("param", optimizer_index)])
 
     def forget(self, worker: int) -> None:
@@ -182,13 +188,13 @@ class ShardStore:
         """Snapshot the shard, to be written while training continues.
 
         Args:
-            newest: The optimizer of the latest update. It has the current copy of the buffers that optimizers share.
+            newest: The optimizer of the latest update.
         """
         writer = ModelWriter(self._spec)
         for chunk in self.chunks:
             if chunk.index in self.archived and self.is_initial(chunk):  # The checkpoint refers to the archive.
                 continue
-            if chunk.optimizer_index != newest and self._is_shared(chunk):
+            if self._is_outdated_copy(chunk, newest):
                 continue
             values = self.memory.snapshot(chunk.index)
             if not self._updates:  # Workers write to shared memory directly, so copy-on-write cannot protect it.
@@ -228,9 +234,15 @@ class ShardStore:
         self.load_archived(chunk)
         self.memory.writable(chunk.index).copy_(values)
 
-    def _is_shared(self, chunk: Chunk) -> bool:
-        """Return whether the chunk holds buffers of which each optimizer has its own copy."""
-        return chunk.kind == "buffer" and self._spec.buffers[chunk.slices[0].tensor].optimizer_index == ALL_OPTIMIZERS
+    def _is_outdated_copy(self, chunk: Chunk, newest: int) -> bool:
+        """Return whether a chunk holds buffers of which another chunk has newer values.
+
+        A buffer that belongs to `ALL_OPTIMIZERS` has a copy in each optimizer's chunks, so that it travels with every
+        step. Only the copy of `newest`, the optimizer of the latest update, is current.
+        """
+        if chunk.kind != "buffer" or chunk.optimizer_index == newest:
+            return False
+        return self._spec.buffers[chunk.slices[0].tensor].optimizer_index == ALL_OPTIMIZERS
 
     # Contributions ----------------------------------------------------------------------------------------------------
 
@@ -240,7 +252,7 @@ class ShardStore:
         chunk: Chunk,
         present: Sequence[int] | None,
         payload: Bytes,
-        lent: bool = False,
+        borrowed: bool = False,
         coded: bool = False,
     ) -> None:
         """Hold one chunk of a contribution: gradients, or the values of buffers.
@@ -250,13 +262,13 @@ class ShardStore:
             chunk: The chunk.
             present: The positions of the chunk's slices that the payload holds. None means all.
             payload: Their bytes. The store takes ownership, and may overwrite them.
-            lent: Whether the payload is in the worker's shared memory, and so is valid only until `copy_borrowed`.
+            borrowed: Whether the payload is in the worker's shared memory, and so is valid only until `copy_borrowed`.
             coded: Whether the payload is compressed.
 
         Raises:
             FrameError: The payload does not match the chunk.
         """
-        self.staged.add(key, chunk, present, payload, lent, coded)
+        self.staged.add(key, chunk, present, payload, borrowed, coded)
 
     def stage_rows(self, key: Key, table: int, payload: Bytes) -> None:
         """Stage a table's gradients: n 64-bit ids, then n rows. Raises FrameError for a wrong size."""
@@ -300,7 +312,8 @@ class ShardStore:
         buffers come from the first contributor with the largest step.
 
         Args:
-            terms: The staged contributions and their coefficients. They are added in this order, and consumed.
+            terms: The staged contributions and their coefficients. They are added in this order, and consumed. After
+                `reduce`, its terms are used instead.
             version: The optimizer's number of updates after this one.
             groups: The hyperparameters of each param group.
             lr_scale: A factor for all learning rates.
@@ -351,7 +364,7 @@ class ShardStore:
             unit.step(gradients, settings.groups, settings.lr_scale)
 
     def _gradients(self, unit: OptimizerUnit, pending: PendingUpdate) -> Mapping[int, Sequence[Packed]]:
-        """Return the summed gradients of a unit, by chunk index."""
+        """Return a unit's summed gradients by chunk index. A `Packed` has the values of some of a chunk's slices."""
         if pending.chunks or not pending.terms:  # `reduce` has summed them, or there are none.
             return pending.chunks
         # A thread's scratch memory holds one chunk, so a unit with several needs new memory.

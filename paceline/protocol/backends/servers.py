@@ -1,4 +1,4 @@
-"""The coordinator's side of the parameter-server and shared-memory backends.
+"""The coordinator's side of the parameter-server backend.
 
 Each server holds a *shard* of the weights and optimizer state, in pieces called *chunks*. The coordinator sees no
 tensors. It gives all shards the same commands in the same order, so that they make the same updates. In one step:
@@ -10,12 +10,12 @@ tensors. It gives all shards the same commands in the same order, so that they m
    shards to step the optimizer and send the new weights, and *releases* the workers to start their next step.
 4. To clip by norm, the update first waits in the `CommandQueue` until every shard has sent its `partial_norm`.
 
-`CoordinatorBackend` describes the methods that are overridden here.
+Nothing here does I/O: the methods return `Action`s, the messages that the caller must send in order.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ import msgspec
 
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, SendTo, broadcast, send_each
+from paceline.protocol.actions import Action, SendTo, send_each
 from paceline.protocol.backends.base import Completed, CoordinatorBackend, RoundEvent
 from paceline.protocol.clipping import clip_factor
 from paceline.protocol.rounds import Updated
@@ -40,7 +40,11 @@ class ClippedUpdate:
 
 @dataclass(slots=True)
 class CommandQueue:
-    """Keeps the shards' commands in order: while a `ClippedUpdate` waits for its norm, all later commands wait too."""
+    """Keeps the shards' commands in order: while a `ClippedUpdate` waits for its norm, all later commands wait too.
+
+    For example, adding a `ClippedUpdate` returns `[ComputeNorm]`, and adding `SendWeights` after it returns `[]`. The
+    last shard's `partial_norm` then returns `[Update, SendWeights]`, with the clipping factor in the `Update`.
+    """
 
     servers: int
     waiting: deque[m.Message | ClippedUpdate] = field(default_factory=deque)
@@ -110,12 +114,15 @@ class ServerBackend(CoordinatorBackend):
     """The number of shards that get a part of each optimizer's gradients. Frozen chunks do not count."""
     remember: bool = False
     """Whether shards keep the weights that they send to each worker, to correct its stale gradient later."""
-    together: int = 1
-    """To save messages, a shard reports its staged contributions only once it has this many."""
+    report_batch_size: int = 1
+    """To save messages, a shard reports its staged contributions only once it has this many. Each update sets it."""
     announced: dict[Key, m.Announce] = field(default_factory=dict)
     """The announcements of the contributions that are not complete yet."""
     staged_on: dict[Key, dict[int, int]] = field(default_factory=dict)
-    """For each contribution, the shards that have staged it, each with the number of resent chunks that it has got."""
+    """For each contribution, the shards that have staged it, each with the number of resent chunks that it has got.
+
+    A worker pushes chunks during the backward pass, and resends those that its script changes before the step.
+    """
     commands: CommandQueue = field(init=False)
 
     def __post_init__(self) -> None:
@@ -130,6 +137,7 @@ class ServerBackend(CoordinatorBackend):
     def staged(
         self, shard: int, contributions: Iterable[tuple[Key, int]], is_awaited: Callable[[Key], bool]
     ) -> list[Completed]:
+        """Record a shard's report: contributions that it has staged, each with its count of resent chunks."""
         completed = []
         for key, resent in contributions:
             if key not in self.staged_on:
@@ -159,8 +167,8 @@ class ServerBackend(CoordinatorBackend):
     def _is_staged_everywhere(self, key: Key, announce: m.Announce) -> bool:
         """Return whether all shards hold the final gradient.
 
-        A worker pushes chunks during the backward pass, and resends those that its script changes before the step. The
-        announcement counts them. A shard with a lower count still holds an outdated chunk.
+        `announce.redone` counts the resent chunks by shard, and omits zeros. If it is {1: 2}, the reports {0: 0, 1: 2}
+        match it. With {0: 0, 1: 1}, shard 1 still holds an outdated chunk.
         """
         _, _, optimizer_index, _ = key
         resent_by_shard = self.staged_on.get(key, {})
@@ -169,15 +177,18 @@ class ServerBackend(CoordinatorBackend):
         return announce.redone == {shard: count for shard, count in resent_by_shard.items() if count}
 
     def flush_staged(self) -> list[Action]:
-        if self.together == 1:
+        """Make the shards report each contribution at once, because a full batch of them may never arrive."""
+        if self.report_batch_size == 1:
             return []
-        self.together = 1
+        self.report_batch_size = 1
         return self.command(m.FlushStaged())
 
     def drop(self, key: Key) -> list[Action]:
+        """Make the shards free a discarded contribution."""
         return self.command(m.DropGradient(key))
 
     def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
+        """Forget a worker that has stopped training. The shards keep only its contributions in `but`."""
         self.announced = {key: announce for key, announce in self.announced.items() if key[0] != rank}
         self.staged_on = {key: shards for key, shards in self.staged_on.items() if key[0] != rank}
         self.commands.forget(rank)
@@ -188,12 +199,17 @@ class ServerBackend(CoordinatorBackend):
     def update(
         self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
     ) -> list[Action]:
-        """Apply an update with the hyperparameters of the contribution that has the highest step."""
+        """Make the shards step an optimizer, and release workers.
+
+        Args:
+            optimizer_index: The optimizer to step.
+            updated: The policy's decision, with the announcements of the contributions that it averages.
+            releases: The message for each worker that may continue, by rank.
+            together: The next `report_batch_size`, which is how many contributions the next update needs.
+        """
+        # Each worker runs its own LR scheduler. The hyperparameters come from the one that has got furthest.
         furthest = updated.announced[max(updated.announced, key=_step_then_lowest_rank)]
-        # The update itself streams the changed chunks to most workers. After a script has edited the model, a worker
-        # needs `everything`, including frozen weights and other optimizers' weights, and gets it by a second command.
-        streamed = {rank: release for rank, release in releases.items() if not release.everything}
-        need_everything = {rank: release for rank, release in releases.items() if release.everything}
+        need_changes, need_everything = _split_by_need(releases)
         update = m.Update(
             version=updated.update.version,
             terms=tuple((term.contribution.key, term.coefficient, term.lam) for term in updated.update.terms),
@@ -202,13 +218,13 @@ class ServerBackend(CoordinatorBackend):
             max_value=furthest.max_value,
             table_lrs=furthest.table_lrs,
             optimizer_index=optimizer_index,
-            to=tuple(streamed),
+            to=tuple(need_changes),  # The others get their weights by a separate command below.
             remember=self.remember,
             together=together,
         )
-        self.together = together
+        self.report_batch_size = together
         if furthest.max_norm is None:
-            return self.command(update) + send_each(streamed) + self.release(need_everything)
+            return self.command(update) + send_each(need_changes) + self.release(need_everything)
         clipped = ClippedUpdate(update, furthest.max_norm, dict(releases))  # `partial_norm` sends the releases.
         return self.command(clipped) + self._send_released_weights(need_everything)
 
@@ -217,92 +233,45 @@ class ServerBackend(CoordinatorBackend):
         return self._to_shards(commands) + send_each(releases)
 
     def release(self, releases: Mapping[int, m.Release]) -> list[Action]:
+        """Release workers whose weights do not come with an update's command."""
         return self._send_released_weights(releases) + send_each(releases)
 
     def _send_released_weights(self, releases: Mapping[int, m.Release]) -> list[Action]:
         """Tell the shards to send the weights that these releases refer to, which all come from one decision."""
         out: list[Action] = []
-        for everything in (False, True):
-            ranks = tuple(rank for rank, release in releases.items() if release.everything == everything)
-            if not ranks:
-                continue
-            first = releases[ranks[0]]
-            versions = dict(enumerate(first.versions)) if everything else {first.optimizer_index: first.version}
-            out += self.command(m.SendWeights(ranks, versions, everything, self.remember))
+        need_changes, need_everything = _split_by_need(releases)
+        if need_changes:
+            first = next(iter(need_changes.values()))
+            versions = {first.optimizer_index: first.version}
+            out += self.command(m.SendWeights(tuple(need_changes), versions, everything=False, remember=self.remember))
+        if need_everything:
+            first = next(iter(need_everything.values()))
+            out += self.send_weights(need_everything, first.versions, everything=True)
         return out
 
     def send_weights(self, ranks: Iterable[int], versions: tuple[int, ...], everything: bool) -> list[Action]:
+        """Make the shards send all optimizers' weights, at these update counts. `everything` adds the frozen ones."""
         return self.command(m.SendWeights(tuple(ranks), dict(enumerate(versions)), everything, self.remember))
 
     def command(self, command: m.Message | ClippedUpdate) -> list[Action]:
+        """Send a command to all shards, as soon as no earlier one waits for a norm."""
         return self._to_shards(self.commands.add(command))
 
     def _to_shards(self, commands: list[m.Message]) -> list[Action]:
         return [SendTo(("server", index), command) for command in commands for index in range(self.servers)]
 
 
+def _split_by_need(releases: Mapping[int, m.Release]) -> tuple[dict[int, m.Release], dict[int, m.Release]]:
+    """Split releases into those whose workers need only one optimizer's weights, and those that need `everything`.
+
+    A worker needs everything, including frozen weights and other optimizers' weights, after a script has changed the
+    model outside `optimizer.step()`.
+    """
+    need_changes = {rank: release for rank, release in releases.items() if not release.everything}
+    need_everything = {rank: release for rank, release in releases.items() if release.everything}
+    return need_changes, need_everything
+
+
 def _step_then_lowest_rank(key: Key) -> tuple[int, int]:
     worker, _, _, step = key
     return step, -worker
-
-
-@dataclass(slots=True)
-class SharedMemoryBackend(ServerBackend):
-    """Workers update one model in shared memory, so a contribution is already applied when it is announced.
-
-    The shards only provide that memory and save it. For a checkpoint, the workers are *halted* while the shards copy
-    it. The calls come in this order: `halt`, `halted` for each worker, and `snapshot_taken`.
-    """
-
-    updates: Counter[int] = field(default_factory=Counter)
-    """The number of steps that all workers together have taken with each optimizer."""
-    halts: dict[int, bool] = field(default_factory=dict)
-    """The workers that were told to halt, and whether each has acknowledged it."""
-
-    def restore(self, versions: tuple[int, ...]) -> None:
-        self.updates = Counter(dict(enumerate(versions)))
-
-    def announce(self, key: Key, announce: m.Announce) -> list[RoundEvent]:
-        """Give the contribution the current version, because workers of this backend do not track versions."""
-        version = self.updates[announce.optimizer_index]
-        self.updates[announce.optimizer_index] += 1
-        return [Completed(key, msgspec.structs.replace(announce, version=version))]
-
-    def update(
-        self, optimizer_index: int, updated: Updated, releases: Mapping[int, m.Release], together: int
-    ) -> list[Action]:
-        return self.release(releases)
-
-    def release(self, releases: Mapping[int, m.Release]) -> list[Action]:
-        """Send only the releases that stop training. A worker of this backend does not wait to be released."""
-        return send_each({rank: release for rank, release in releases.items() if release.stop})
-
-    @property
-    def can_admit(self) -> bool:
-        return not self.halts  # A new worker would write to the model while the shards copy it.
-
-    def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
-        self.halts.pop(rank, None)
-        return ServerBackend.retire(self, rank, incarnation, but)  # A bare `super()` fails in a dataclass with slots.
-
-    def checkpoint_writers(self, workers: Iterable[int]) -> set[int]:
-        return set(self.halts or workers)
-
-    def halt(self, workers: Iterable[int]) -> list[Action]:
-        if self.halts:
-            return []
-        self.halts = dict.fromkeys(workers, False)
-        return broadcast(self.halts, m.Halt())
-
-    @property
-    def all_halted(self) -> bool:
-        return all(self.halts.values())
-
-    def halted(self, rank: int) -> None:
-        if rank in self.halts:
-            self.halts[rank] = True
-
-    def snapshot_taken(self) -> list[Action]:
-        halted = self.halts
-        self.halts = {}
-        return broadcast(halted, m.Halt(over=True))

@@ -21,7 +21,8 @@ from paceline.protocol.backends.allreduce import AllReduceBackend
 from paceline.protocol.backends.base import CoordinatorBackend
 from paceline.protocol.backends.gossip import GossipBackend
 from paceline.protocol.backends.machines import MachinesBackend
-from paceline.protocol.backends.servers import ServerBackend, SharedMemoryBackend
+from paceline.protocol.backends.servers import ServerBackend
+from paceline.protocol.backends.shared_memory import SharedMemoryBackend
 from paceline.protocol.coordinator.backend_choice import BackendChoice
 from paceline.protocol.coordinator.state import UNPREPARED, RunState
 from paceline.protocol.coordinator.training import Training

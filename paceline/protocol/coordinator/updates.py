@@ -7,8 +7,11 @@ workers' gradients (*contributions*) form an *update*, and when a worker is *rel
 `training.py` calls `dispatch` when a worker asks for a batch, and `feed_policy` when its contribution has arrived. Like
 all of the coordinator, this code does no I/O: it returns actions, which the caller performs in order.
 
+A contribution's key starts with its worker's rank. Its metadata is an `Announce` message, in which `grants` identifies
+its batches, `weight` counts its examples, and `changed` says that an edit came before it.
+
 An *edit* is a change that a script makes to the weights or optimizer state outside `optimizer.step()`. All workers run
-that statement, but it must take effect only once.
+that statement, but it must take effect only once: to *resolve* an edit is to apply the first copy and drop the others.
 """
 
 from __future__ import annotations
@@ -54,7 +57,9 @@ class UpdateLoop:
     stalled: set[int] = field(default_factory=set)
     """The workers that are blocked on a request for a batch."""
     edits: EditTracker = field(default_factory=EditTracker)
+    """Recognises copies of an edit by each script's step count, and knows who needs all weights after one."""
     progress: ProgressBoard = field(default_factory=ProgressBoard)
+    """How far each worker has got."""
     layers: LayerGathers = field(default_factory=LayerGathers)
     """The workers that wait for each other inside a step, as in `SyncBatchNorm`."""
     stopping: bool = False
@@ -79,7 +84,7 @@ class UpdateLoop:
             if isinstance(event, Completed):
                 out += self._on_completed(rounds, event)
             else:
-                out += self.apply(rounds, rounds.step(event))
+                out += self.apply(rounds, rounds.feed(event))
         return out
 
     def _on_completed(self, rounds: Rounds, completed: Completed) -> list[Action]:
@@ -89,11 +94,14 @@ class UpdateLoop:
         weight = announce.weight
         out: list[Action] = []
         if not announce.pushed:
-            # The gradient was empty or not finite, and was not sent. The servers must not wait for it to report others.
+            # The gradient was empty or not finite, and was not sent. Servers report arrived gradients in batches, and
+            # would wait for this one. `flush_staged` makes them report at once.
             weight = 0.0
             out += self.backend.flush_staged()
         if announce.changed and self.edits.is_late(worker):
-            weight = 0.0  # This late joiner's script has reloaded the initial weights, and computed from those.
+            # This is the first step of a worker that joined a run in progress. Its script has edited the weights, as by
+            # loading the initial ones, so the gradient does not belong to the run's weights.
+            weight = 0.0
         return out + self.apply(rounds, rounds.complete(completed.key, announce, weight))
 
     def apply(self, rounds: Rounds, outcomes: list[Outcome]) -> list[Action]:
@@ -113,18 +121,14 @@ class UpdateLoop:
                     out += self.backend.drop(contribution.key)
                     # The dispatcher takes back the batches of a worker that has left when it removes that worker.
                     if announce is not None and reason != core.LEFT:
-                        out += self._settle_edits(worker, announce)
-                        # A batch that gave no usable gradient is not tried again. After other discards, it is.
-                        is_skipped = reason == core.NO_WEIGHT and not announce.pushed
-                        to_settle.append(
-                            batches.Settle(worker, announce.grants, "skipped" if is_skipped else "returned")
-                        )
-                case Deferred(worker, announce):
-                    out += self._settle_edits(worker, announce)
+                        out += self._resolve_edits_of_step(worker, announce)
+                        to_settle.append(_settle_dropped(worker, announce, reason))
+                case Deferred(worker, announce):  # It came too late for its update, and goes into the next one.
+                    out += self._resolve_edits_of_step(worker, announce)
                     to_settle.append(batches.Settle(worker, announce.grants, "deferred"))
                 case Released(released):
-                    out += self.backend.release(self._finalise(released))
-                case core.Wake(after_s, version):
+                    out += self.backend.release(self._complete_releases(released))
+                case core.Wake(after_s, version):  # The policy waits this long for stragglers.
                     out.append(SetTimer(after_s, m.GraceExpired(rounds.optimizer_index, version)))
         # Batches are settled last, because that can trigger further decisions, which must follow the ones above.
         for settle in to_settle:
@@ -140,7 +144,7 @@ class UpdateLoop:
         out: list[Action] = [self._update_event(optimizer_index, updated)]
 
         # The scripts made their edits before this step, so the edits must reach the weights before the update.
-        out += self._settle_edits_of_update(rounds, updated)
+        out += self._resolve_edits_of_update(rounds, updated)
 
         # The tuner's plan changes only at an update that all workers wait for, so that they all switch together.
         contributors = {key[0] for key in updated.announced}
@@ -148,15 +152,21 @@ class UpdateLoop:
             out += self.tuner.revise(self.workers, sum(self.versions))
 
         # To save messages, servers report arrived contributions only once they have as many as the next update needs.
-        # With several optimizers they must report each one, or a deadlock would go unnoticed.
-        together = 1 if has_several_optimizers else rounds.contributions_needed
-        out += self.backend.update(optimizer_index, updated, self._finalise(updated.released), together)
+        # With several optimizers they must report each one, to reveal workers that wait in different optimizers.
+        report_batch_size = 1 if has_several_optimizers else rounds.contributions_needed
+        releases = self._complete_releases(updated.released)
+        out += self.backend.update(optimizer_index, updated, releases, report_batch_size)
         self.last_optimizer = optimizer_index
         self.progress.on_update(updated.announced)
+        return out + self._request_checkpoint_if_due(contributors, optimizer_index)
 
+    def _request_checkpoint_if_due(self, contributors: set[int], optimizer_index: int) -> list[Action]:
+        """Count an update toward the next checkpoint, and ask the workers for their state if that makes it due."""
+        out: list[Action] = []
         self.checkpoints.count_steps(contributors, optimizer_index)
         total_updates = sum(self.versions)
-        if self.checkpoints.on_update(total_updates):
+        has_become_due = self.checkpoints.on_update(total_updates)
+        if has_become_due:
             out += broadcast(self.workers, m.CheckpointDue(self.checkpoints.number))
         warning = self.checkpoints.overdue_warning(total_updates)
         if warning:
@@ -164,13 +174,13 @@ class UpdateLoop:
         return out
 
     def _update_event(self, optimizer_index: int, updated: Updated) -> LogEvent:
-        """Describe an update for the event log. Its batches must not be settled yet, or their ranges are forgotten."""
+        """Describe an update for the event log. Call it before the dispatcher settles and forgets its batches."""
         update = updated.update
         parts = []
         for term in update.terms:
             contribution = term.contribution
             parts.append((contribution.worker, contribution.step, contribution.weight, term.staleness))
-        ranges = []
+        ranges = []  # The examples that the update has used.
         for announce in updated.announced.values():
             ranges += batches.ranges(self.epochs.dispatcher, announce.grants)
         fields: dict[str, Any] = {
@@ -187,13 +197,14 @@ class UpdateLoop:
             fields["part"] = optimizer_index
         return LogEvent("update", fields)
 
-    def _finalise(self, releases: dict[int, m.Release]) -> dict[int, m.Release]:
+    def _complete_releases(self, releases: dict[int, m.Release]) -> dict[int, m.Release]:
         """Add what a policy cannot know: whether training stops, and which workers need all weights after an edit."""
         self.layers.stepping.difference_update(releases)  # A released worker has finished its optimizer step.
         for rank in releases:
             if self.stopping:
                 releases[rank] = msgspec.structs.replace(releases[rank], stop=True)
-            if self.edits.pop_stale(rank):
+            needs_all_weights = self.edits.pop_stale(rank)
+            if needs_all_weights:
                 releases[rank] = msgspec.structs.replace(releases[rank], everything=True, versions=self.versions)
         return releases
 
@@ -211,9 +222,10 @@ class UpdateLoop:
                 case core.Resumed(worker):
                     out += self._feed_all_policies(action)
                     self.backend.resume(worker)
+                # The dispatcher's answer to a request for a batch, on which the worker has been blocked.
                 case SendTo((_, worker), m.Batch() | m.EpochOver() as reply) if worker in self.stalled:
                     out += self._answer_stalled(worker, reply)
-                case LogEvent("epoch"):
+                case LogEvent("epoch"):  # The epoch has ended.
                     self.edits.end_epoch()
                     out += self.backend.end_epoch()
                     out.append(action)
@@ -232,7 +244,8 @@ class UpdateLoop:
         self.stalled.discard(worker)
         out: list[Action] = []
         if isinstance(reply, m.EpochOver):
-            # An all-reduce in progress may still need this worker's zeros, and `pause` asks it for them.
+            # An all-reduce in progress may still need this worker's zeros, and `pause` asks it for them. Only that
+            # request is wanted, so `resume` follows at once.
             out += self.backend.pause(worker)
             self.backend.resume(worker)
         # The weights are sent now, before other workers resume and change them.
@@ -248,6 +261,7 @@ class UpdateLoop:
 
     def resolve_edit(self, worker: int) -> list[Action]:
         """Apply a worker's model edit, or drop it if another worker has already made it."""
+        # `accept` sets `saw_late_edit` for good if workers reach an edit after different numbers of steps.
         has_warned = self.edits.saw_late_edit
         is_new = self.edits.accept(worker)
         out = self.backend.command(m.ResolveEdit(worker, use=is_new))
@@ -255,25 +269,32 @@ class UpdateLoop:
             return [*out, notice(LATE_EDIT_WARNING)]
         return out
 
-    def _settle_edits(self, worker: int, announce: m.Announce) -> list[Action]:
-        """Resolve an edit made before this step. It counts whether or not the gradient is used."""
+    def _resolve_edits_of_step(self, worker: int, announce: m.Announce) -> list[Action]:
+        """Resolve an edit made before this step, and count the step. Both happen even if the gradient is discarded."""
         out = self.resolve_edit(worker) if announce.changed else []
         self.edits.stepped(worker, announce.step)
         return out
 
-    def _settle_edits_of_update(self, rounds: Rounds, updated: Updated) -> list[Action]:
+    def _resolve_edits_of_update(self, rounds: Rounds, updated: Updated) -> list[Action]:
         """Resolve the edits of all contributors, and warn once if only some of them made one."""
         edits = self.edits
         accepted_before = edits.accepted
         out: list[Action] = []
         # The first worker's copy of an edit wins, and that should be the worker with the highest step.
         for key, announce in sorted(updated.announced.items(), key=lambda item: -item[1].step):
-            if key not in updated.deferred:  # The edits of a deferred contribution were settled when it was deferred.
-                out += self._settle_edits(key[0], announce)
+            if key not in updated.deferred:  # The edits of a deferred contribution were resolved when it was deferred.
+                out += self._resolve_edits_of_step(key[0], announce)
         has_new_edit = edits.accepted > accepted_before
-        # Only under a synchronous policy (`in_step`) should all contributors reach an edit in the same update.
-        if has_new_edit and rounds.policy.in_step and not edits.saw_missed_edit:
-            edits.saw_missed_edit = any(each.weight and not each.changed for each in updated.announced.values())
-            if edits.saw_missed_edit:
+        is_synchronous = rounds.policy.in_step  # Only then should all contributors reach an edit in the same update.
+        if has_new_edit and is_synchronous and not edits.saw_missed_edit:
+            someone_missed_it = any(each.weight and not each.changed for each in updated.announced.values())
+            if someone_missed_it:
+                edits.saw_missed_edit = True
                 out.append(notice(MISSED_EDIT_WARNING))
         return out
+
+
+def _settle_dropped(worker: int, announce: m.Announce, reason: str) -> batches.Settle:
+    """Return a discarded contribution's batches to be tried again, or skip them if they gave no usable gradient."""
+    is_unusable = reason == core.NO_WEIGHT and not announce.pushed
+    return batches.Settle(worker, announce.grants, "skipped" if is_unusable else "returned")
