@@ -17,6 +17,9 @@ PIPELINE_TENSOR_BYTES = 32 << 20
 SLACK_BLOCKS = 16
 """The top of the heap shrinks when it has room for so many of its largest blocks."""
 
+STEP_SLACK_BYTES = 64 << 20
+"""With less room, the heap of an FSDP rank shrinks and grows in each step, and the page faults cost 5% of its time."""
+
 SETTINGS = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES")
 
 
@@ -25,15 +28,20 @@ def keep_freed_memory() -> bool:
 
     Otherwise, each backward pass faults in the gradients that `zero_grad` freed, which can double its time.
     """
-    return _set_mmap_threshold(LARGEST)
+    return _set_thresholds(mmap_bytes=LARGEST, trim_bytes=LARGEST)
 
 
-def release_freed_tensors(from_bytes: int = LARGE_TENSOR_BYTES) -> bool:
+def release_freed_tensors(from_bytes: int = LARGE_TENSOR_BYTES, least_slack_bytes: int = 0) -> bool:
     """Make glibc return large freed blocks to the system, unless the user has tuned it. Return True on success.
 
     Otherwise, the weights that a rank drops or gathers briefly fragment the heap, and sharding saves no memory.
+
+    Args:
+        from_bytes: The size from which a block counts as large.
+        least_slack_bytes: The heap of smaller blocks may keep at least this much free memory at its top.
     """
-    is_tuned = _set_mmap_threshold(from_bytes)
+    slack_bytes = max(SLACK_BLOCKS * from_bytes, least_slack_bytes)
+    is_tuned = _set_thresholds(mmap_bytes=from_bytes, trim_bytes=min(LARGEST, slack_bytes))
     trim_heap()
     return is_tuned
 
@@ -44,10 +52,10 @@ def trim_heap() -> None:
         trim(0)
 
 
-def _set_mmap_threshold(nbytes: int) -> bool:
+def _set_thresholds(mmap_bytes: int, trim_bytes: int) -> bool:
     if sys.platform != "linux" or any(name in os.environ for name in SETTINGS):
         return False
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
-    return bool(mallopt(M_TRIM_THRESHOLD, min(LARGEST, SLACK_BLOCKS * nbytes)) and mallopt(M_MMAP_THRESHOLD, nbytes))
+    return bool(mallopt(M_TRIM_THRESHOLD, trim_bytes) and mallopt(M_MMAP_THRESHOLD, mmap_bytes))

@@ -10,8 +10,8 @@ import pytest
 
 COUNT = """
 import resource
-from paceline.model.allocator import keep_freed_memory
-kept = keep_freed_memory() if {keep} else None
+from paceline.model.allocator import *
+kept = {tuning}
 def step():
     blocks = [bytearray(1_000_000) for _ in range(20)]
 step()
@@ -22,9 +22,9 @@ print(kept, resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
-def count(keep: bool, **env: str) -> tuple[str, int]:
+def count(tuning: str, **env: str) -> tuple[str, int]:
     clean = {key: value for key, value in os.environ.items() if not key.startswith(("MALLOC_", "GLIBC_"))}
-    command = [sys.executable, "-c", COUNT.format(keep=keep)]
+    command = [sys.executable, "-c", COUNT.format(tuning=tuning)]
     said = subprocess.run(command, env=clean | env, capture_output=True, text=True, check=True, timeout=60).stdout
     kept, faults = said.split()
     return kept, int(faults)
@@ -32,14 +32,22 @@ def count(keep: bool, **env: str) -> tuple[str, int]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="mallopt is glibc's")
 def test_reused_blocks_cause_few_page_faults() -> None:
-    kept, faults = count(True)
+    kept, faults = count("keep_freed_memory()")
     if kept == "False":
         pytest.skip("this C library has no mallopt")
-    assert faults < count(False)[1] / 4
+    assert faults < count("None")[1] / 4
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="mallopt is glibc's")
+def test_a_rank_with_slack_reuses_the_small_blocks_of_a_step() -> None:
+    is_tuned, faults = count("release_freed_tensors(least_slack_bytes=STEP_SLACK_BYTES)")
+    if is_tuned == "False":
+        pytest.skip("this C library has no mallopt")
+    assert faults < count("release_freed_tensors()")[1] / 4
 
 
 def test_user_malloc_settings_are_respected() -> None:
-    assert count(True, MALLOC_TRIM_THRESHOLD_="100000")[0] == "False"
+    assert count("keep_freed_memory()", MALLOC_TRIM_THRESHOLD_="100000")[0] == "False"
 
 
 RESIDENT = """

@@ -16,7 +16,7 @@ from paceline.comm.transport.interfaces import interface_of
 from paceline.errors import AddressError, JobError, PacelineError, ScriptError, TrainError
 from paceline.job import Job
 from paceline.log import notice
-from paceline.model.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, release_freed_tensors
+from paceline.model.allocator import LARGE_TENSOR_BYTES, PIPELINE_TENSOR_BYTES, STEP_SLACK_BYTES, release_freed_tensors
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.split_worker.ranks.lifetime import GroupLifetime
 from paceline.split_worker.ranks.links import FormMesh, RankLinks
@@ -86,7 +86,8 @@ class RankGroup(GroupLifetime):
             device = torch.device("cpu")
         if device.type == "cpu":
             is_only_pipeline = self._job.parallel.pipeline == self._job.parallel.ranks
-            release_freed_tensors(PIPELINE_TENSOR_BYTES if is_only_pipeline else LARGE_TENSOR_BYTES)
+            large_bytes = PIPELINE_TENSOR_BYTES if is_only_pipeline else LARGE_TENSOR_BYTES
+            release_freed_tensors(large_bytes, least_slack_bytes=STEP_SLACK_BYTES)
         if interface := interface_of(host):  # By default, Gloo listens wherever the host's name resolves.
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
             if not (transport.is_loopback(host) and self._job.is_open and self._job.max_workers > 1):
