@@ -1,4 +1,4 @@
-"""A training loop that reports its progress and captures its state at the same points as `train/data/loader.py`."""
+"""A training loop that reports its progress and captures its state at the same points as `ResumableReader`."""
 
 from __future__ import annotations
 
