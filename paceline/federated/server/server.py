@@ -337,8 +337,8 @@ class Server:
             return None
         if self._end_reason():
             return self._pause_at_end(closed)
-        if verdict.pause is None and self._void.suspects and not self.settings.method.asynchronous:
-            self._preparation.check(self._void.suspects)
+        if verdict.pause is None and self._void.streak.suspects and not self.settings.method.asynchronous:
+            self._preparation.check(self._void.streak.suspects)
         return verdict.pause
 
     def _count(self, closed: TrainingRound, status: str, is_skipped: bool) -> None:
@@ -357,12 +357,12 @@ class Server:
 
     def _pause_at_end(self, closed: TrainingRound) -> Pause | None:
         """Return a pause if failures have kept all rounds, or the last ones, from using an update."""
-        state, causes = self.state, self._void.causes | closed.missing
+        state, causes = self.state, self._void.streak.causes | closed.missing
         is_private = self._has_budgets or self.settings.noise_multiplier
         can_go_back = state.missed_since and self.settings.on_void != "skip" and not is_private
         if not state.accepted and causes:  # Noise alone is no result.
             pause = because_of("no round has used an update", "that site's log has the details", causes)
-        elif can_go_back and self._has_stalled and self._void.failed:
+        elif can_go_back and self._has_stalled and self._void.streak.failed:
             pause = because_of(f"round {state.missed_since} and all later ones could not be applied", SITE_FIX, causes)
         else:
             return None
