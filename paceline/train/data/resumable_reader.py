@@ -218,7 +218,7 @@ class ResumableReader:
         source_position = None if isinstance(self._source, DispatchedSource) else self._source.position()
         position = {"epoch": epoch, "read": read, "source": source_position} | self._script_position()
 
-        self._entry.catch_up_after_reconnect(epoch)
+        self._entry.reconnects.catch_up(epoch)
         # Any worker may enter with this position, so it has no random states. Those from the epoch's start go
         # separately, because only this worker's replacement may use them.
         position |= {"began": {}, "ahead": None, "exhausted": is_exhausted, "paced": [pace.batches, pace.position]}

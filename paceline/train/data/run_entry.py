@@ -1,13 +1,14 @@
 """Decide where a restarted, late or reconnected worker enters a run in progress.
 
 Such a worker *replays* its script: its loader yields no batches until it reaches a *target*, an epoch and a batch.
-There it loads the run's state. Target and state come from the *progress reports* that workers send to the run's
-coordinator after their steps. The others keep training, so the target moves. For example, a worker with a target in
-epoch 2 skips epochs 0 and 1. It then fetches a new report, finds the run in epoch 3, and skips epoch 2 as well.
+There it loads the run's state. Target and state come from a *report*, which workers send to the run's coordinator
+after their steps. The others keep training, so the target moves. For example, a worker with a target in epoch 2 skips
+epochs 0 and 1. It then fetches a new report, finds the run in epoch 3, and skips epoch 2 as well.
 
-The prepared loader calls `before_epoch` if the script loops over `worker.epochs(n)` in place of `range(n)`, and then
-`before_pass` when `for batch in loader` begins. A worker that resumes from a checkpoint has a fixed target, and neither
-call moves it.
+The prepared loader makes these calls. A worker that resumes from a checkpoint has a fixed target, which neither moves.
+
+    for epoch in worker.epochs(10):  # `before_epoch`, which a plain `range(10)` does not call
+        for batch in loader:         # `before_pass`
 """
 
 from __future__ import annotations
@@ -17,32 +18,25 @@ from collections.abc import Callable
 
 from paceline.exchange.client.connection import Client
 from paceline.log import notice
-from paceline.model.serialization import state_dicts
 from paceline.protocol import messages as m
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource
-from paceline.train.resume.progress_reports import POSITION
+from paceline.train.data.reconnects import Reconnects
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
 
 BEFORE_EPOCH = -1
 """A report's `read` is the number of batches read in its epoch, or this if the epoch's code has not begun."""
 
-ANY_EPOCH = 0
-"""`fetch(epoch)` waits for an up-to-date report from that epoch or a later one, so with 0 any epoch will do."""
-
 
 class RunEntry:
-    """Moves the target of one prepared loader, and brings the learning rate schedulers up to date.
-
-    The global `pace` makes a per-batch scheduler take `len(loader)` steps in each epoch, however many batches this
-    worker gets. `pace.share` is that number, or 0 if schedulers are left alone.
+    """Moves the target of one prepared loader, and ends the replay if the target lies between two epochs.
 
     Args:
-        state: Its `replay.position` is the target, and its `restore` ends the replay and loads the run's state.
-        source: Yields this worker's batches. A `DispatchedSource` gets them from the coordinator's dispatcher, which
-            gives an absent worker's batches to the others. Other sources have a fixed share of the data.
-        batches_per_epoch: Returns the value for `pace.share`.
+        state: Its `replay` holds the target, and its `restore` ends the replay and loads the run's state.
+        source: Yields this worker's batches. A `DispatchedSource` gets them from the coordinator's *dispatcher*.
+            Other sources have a fixed share of the data.
+        batches_per_epoch: Returns how many steps a per-batch learning rate scheduler takes in an epoch.
     """
 
     def __init__(
@@ -53,56 +47,58 @@ class RunEntry:
         self._replay = state.replay
         self._source = source
         self._batches_per_epoch = batches_per_epoch
-        self._incarnation = client.protocol.incarnation
-        """The last value seen of a counter that increases whenever this process reconnects."""
-        self._has_reconnected = False
-        """Whether it has done so since the last `before_epoch`, and so may have missed whole epochs."""
+        self.reconnects = Reconnects(client, state, source)
 
     def before_pass(self, epoch: int) -> None:
-        """Update the target if the replay is about to reach it."""
-        if self._has_reached_moving_target(epoch):
-            self._replay.aim_at(self._state.reports.fetch(epoch))
+        """Move the target if the replay has reached it, because the run may have gone on meanwhile."""
+        if self._replay.has_reached_moving_target(epoch):
+            self._replay.aim_at(self._state.reports.wait_for_fresh(min_epoch=epoch))
 
     def before_epoch(self, epoch: int) -> None:
-        """Update the target before `worker.epochs` yields `epoch`, and enter the run if it is between two epochs."""
-        self.catch_up_after_reconnect(epoch)
-        run = self._fetch_new_target(epoch)
-        if run is None:
-            return
-        self._replay.aim_at(run)
+        """Move the target likewise, and act on it. If the script is about to begin epoch 5, the cases are:
 
-        target_epoch = self._replay.position["epoch"]
-        if target_epoch > epoch:  # The replay goes on.
+        | The new target is | The worker                                                                     |
+        |-------------------|--------------------------------------------------------------------------------|
+        | after epoch 5     | goes on replaying.                                                             |
+        | before epoch 5    | enters now. No later report came, as when all other workers have failed.       |
+        | at the top of 5   | enters now.                                                                    |
+        | inside epoch 5    | enters at its first batch of epoch 5, or skips that epoch if no batch is left. |
+        """
+        progress = self._fetch_if_target_may_move(epoch)
+        if progress is None:
+            return
+        self._replay.aim_at(progress)  # The target becomes the position of `progress.report`.
+
+        target_epoch = self._replay.target_epoch
+        is_at_top_of_epoch = progress.report is not None and progress.report.read == BEFORE_EPOCH
+        if target_epoch > epoch:
             return
         if target_epoch < epoch:
-            self._enter_after(target_epoch)
-        elif run.report is not None and run.report.read == BEFORE_EPOCH:
-            self._state.restore()  # The report precedes the code at the top of the epoch, as the script does now.
-        elif not self._reserve_batch(epoch, run):
-            # `worker.epochs` will skip this epoch, so that the code after its loop does not run without a batch.
-            self._replay.position["epoch"] += 1
-        # Otherwise the loader ends the replay, when the script asks for its first batch.
+            self._enter_after_skipped_epoch(target_epoch)
+        elif is_at_top_of_epoch:
+            self._state.restore()
+        else:
+            self._reserve_batch_or_skip(epoch, dispatcher_epoch=progress.epoch)
 
-    def _has_reached_moving_target(self, epoch: int) -> bool:
-        """Return whether the target comes from a report, and is not after `epoch`. The run may have moved on since."""
-        is_target_from_report = self._replay.is_joining
-        return is_target_from_report and bool(self._replay.position["epoch"] <= epoch)
-
-    def _fetch_new_target(self, epoch: int) -> m.RunProgress | None:
-        """Return the run's furthest report and its current epoch, or None if this worker needs no new target."""
-        has_reconnected = self._has_reconnected
-        self._has_reconnected = False
+    def _fetch_if_target_may_move(self, epoch: int) -> m.RunProgress | None:
+        """Return the run's furthest report and the dispatcher's epoch, or None if this worker needs no new target."""
+        self.reconnects.catch_up(epoch)
+        has_reconnected = self.reconnects.pop_has_reconnected()
         if has_reconnected and not self._state.is_replaying:
-            # This worker was training already. It starts a replay only if the others have begun `epoch` without it.
-            run = self._state.reports.fetch()  # Without an epoch, this does not wait for a newer report.
-            return run if run.epoch >= epoch else None
-        if self._has_reached_moving_target(epoch):
-            return self._state.reports.fetch(epoch)  # This waits for a report from `epoch` or later, if one can come.
+            return self._fetch_if_left_behind(epoch)
+        if self._replay.has_reached_moving_target(epoch):
+            return self._state.reports.wait_for_fresh(min_epoch=epoch)  # It returns an older one if none comes.
         return None
 
-    def _enter_after(self, epoch: int) -> None:
-        """Enter with a report from within an epoch that the replay has already skipped, since no later one exists."""
-        pace.reset(epoch, share=self._batches_per_epoch())
+    def _fetch_if_left_behind(self, epoch: int) -> m.RunProgress | None:
+        """A worker that was training already starts a replay only if the others have begun `epoch` without it."""
+        progress = self._state.reports.fetch()
+        dispatcher_epoch = progress.epoch
+        return progress if dispatcher_epoch >= epoch else None
+
+    def _enter_after_skipped_epoch(self, epoch: int) -> None:
+        """Load a report from within an epoch that the script has left, and step the schedulers to that epoch's end."""
+        pace.reset(epoch, share=self._batches_per_epoch())  # The global `pace` counts an epoch's scheduler steps.
         self._state.restore()
         self._state.components.schedules.finish_epoch(epoch)
         notice(
@@ -110,44 +106,24 @@ class RunEntry:
             "not repeated. Schedulers that need no metric were advanced"
         )
 
-    def _reserve_batch(self, epoch: int, run: m.RunProgress) -> bool:
-        """Make sure that this worker will get a batch of the epoch. Return False if the epoch ends without one."""
-        if self._is_sure_of_batch(epoch, run):
-            return True
+    def _reserve_batch_or_skip(self, epoch: int, dispatcher_epoch: int) -> None:
+        """Make sure of a batch, or skip the epoch, so that the code after its loop never runs without a batch."""
+        if self._is_sure_of_batch(epoch, dispatcher_epoch):
+            return
         batch = self._client.run(self._client.protocol.wait_for_batch(epoch))
-        if batch is None:
-            return False
+        if batch is None:  # The epoch has ended.
+            self._replay.postpone_by_one_epoch()
+            return
         # The dispatcher keeps a returned batch for the same worker, so this reserves it for the coming pass.
         self._client.send(m.ReturnBatches(grants=(batch.grant,)))
-        return True
 
-    def _is_sure_of_batch(self, epoch: int, run: m.RunProgress) -> bool:
+    def _is_sure_of_batch(self, epoch: int, dispatcher_epoch: int) -> bool:
         """Return whether a batch is left for this worker, as far as it can tell without asking the coordinator."""
         if isinstance(self._source, DispatchedSource):
-            return run.epoch < epoch  # The dispatcher has yet to open the epoch, and then gives every worker a batch.
-        position = self._replay.position
+            # The dispatcher lags behind the scripts: it opens an epoch only when a worker asks for a batch of it.
+            # It then gives every worker a batch.
+            return dispatcher_epoch < epoch
+        target = self._replay.position
         with contextlib.suppress(TypeError):  # The source may have no length.
-            return self._source.has_batch_after(position["read"])
-        return not position.get("exhausted")
-
-    # After a lost connection ------------------------------------------------------------------------------------------
-
-    def catch_up_after_reconnect(self, epoch: int) -> None:
-        """Make up for the batches that others took over, if this process has reconnected since the last call."""
-        if self._incarnation == self._client.protocol.incarnation:
-            return
-        self._incarnation = self._client.protocol.incarnation
-        if self._state.sends_reports and isinstance(self._source, DispatchedSource):
-            self._has_reconnected = True
-            self._advance_schedulers_to_peers(epoch)
-
-    def _advance_schedulers_to_peers(self, epoch: int) -> None:
-        """Make the missed scheduler steps of `epoch`: 3 of them, if a peer has had 10 batches and this worker 7."""
-        report = self._state.reports.fetch(ANY_EPOCH).report
-        if report is None or report.epoch != epoch or not pace.share:
-            return
-        # `position` is how far the schedule has come. It equals `batches` unless the number of workers has changed.
-        peer_batches, peer_position = state_dicts.from_bytes(report.components[POSITION])["paced"]
-        missed = peer_batches - pace.batches
-        if missed > 0:
-            pace.skip_batches(missed, speed=(peer_position - pace.position) / missed)
+            return self._source.has_batch_after(target["read"])
+        return not target.get("exhausted")  # The worker that made the report had not run out of batches.

@@ -70,15 +70,23 @@ class ProgressReports:
         self.has_entered = True
         self._client.send(m.Progress(position["epoch"], position["read"], changed, tuple(sorted(self._omitted))))
 
-    def fetch(self, epoch: int | None = None) -> m.RunProgress:
-        """Return the run's progress. While others train, wait for an up-to-date report from `epoch` or later."""
+    def fetch(self) -> m.RunProgress:
+        """Return the run's progress at once, however old its report is."""
+        self.has_entered = False
+        return self._client.retry(self._ask)
+
+    def wait_for_fresh(self, min_epoch: int = 0) -> m.RunProgress:
+        """Return the run's progress once it has an up-to-date report from `min_epoch` or later.
+
+        The report may be older if no other worker trains, if it is this rank's own, or after a timeout.
+        """
         waited_s, pause_s, self.has_entered = 0.0, FIRST_POLL_S, False
         while True:
             run = self._client.retry(self._ask)
-            if epoch is None or run.is_own or not run.has_peers:
+            if run.is_own or not run.has_peers:
                 return run
             limit_s = self._timeout_s
-            if run.report is not None and run.report.epoch >= epoch:
+            if run.report is not None and run.report.epoch >= min_epoch:
                 limit_s = FRESH_REPORT_S if run.report.behind else 0.0
             if waited_s >= limit_s:
                 return run

@@ -205,6 +205,20 @@ class Replay:
             if start:
                 self.position["start"] = state_dicts.from_bytes(start)
 
+    @property
+    def target_epoch(self) -> int:
+        """The epoch in which the replay ends."""
+        epoch: int = self.position["epoch"]
+        return epoch
+
+    def has_reached_moving_target(self, epoch: int) -> bool:
+        """Return whether the script replays up to a progress report, and that report is not after `epoch`."""
+        return self.is_joining and self.target_epoch <= epoch
+
+    def postpone_by_one_epoch(self) -> None:
+        """Make the loop skip the target's epoch too."""
+        self.position["epoch"] += 1
+
     def restore_report(self, reports: ProgressReports) -> None:
         """End the replay of a joining worker. What does not match only causes a warning."""
         run = self._target

@@ -83,7 +83,7 @@ class StepLoops:
                 state.checkpointer.check_serializable()
             if self.is_late:
                 self.is_late = False
-                state.replay.aim_at(state.reports.fetch(0))
+                state.replay.aim_at(state.reports.wait_for_fresh())
             index = self._first_index(key, steps)
             while index < len(steps) and not is_stopped():
                 self._current, self._has_stepped = (key, index), False
