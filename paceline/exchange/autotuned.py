@@ -93,10 +93,16 @@ class AutotunedExchange:
         # Later plans arrive with an update that all workers wait for, so all of them switch after the same step.
         self._follow_plan()
         if is_gradient_step and self._has_switched:
-            # The caller will add this step to the active exchange's `steps`, but it was the backend that made it.
-            optimizer_index = contribution.part
-            self._backend.steps[optimizer_index] += 1
+            self._count_last_gradient_step(optimizer_index=contribution.part)
         return result
+
+    def _count_last_gradient_step(self, optimizer_index: int) -> None:
+        """Advance the backend's `steps`, which the caller does after each step, but only for the active exchange.
+
+        Both counts are needed. The active one counts the script's steps. The backend numbers its messages by its own,
+        so without this, the first model delta would get the number of the last gradient.
+        """
+        self._backend.steps[optimizer_index] += 1
 
     def _follow_plan(self) -> None:
         """Switch to local steps if the newest plan calls for them."""
@@ -106,8 +112,8 @@ class AutotunedExchange:
             return
         if not plan.is_local:
             # An early push sends gradients while backward still runs. After a switch, the servers would mistake them
-            # for the first model delta. `is_final` only promises that the next plan makes no switch.
-            backend.allow_early_push(plan.is_final)
+            # for the first model delta.
+            backend.allow_early_push(not plan.may_switch_next)
             return
         local = self._make_local(backend)
         local.activate(self._model, self._optimizers)

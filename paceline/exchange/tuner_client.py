@@ -108,8 +108,7 @@ class TunerClient:
         """
         queue = self._meter.queue
         lacks_events = queue is not None and not queue.has_events
-        may_switch_next = not self.plan.is_final
-        self._meter.drains_queue = may_switch_next or lacks_events
+        self._meter.drains_queue = self.plan.may_switch_next or lacks_events
 
     def report(self, exchange: m.ExchangeTiming | None = None, is_first: bool = False) -> None:
         """Send the times of the steps since the last report, and those of the last `exchange` of model deltas."""

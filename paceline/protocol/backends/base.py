@@ -133,6 +133,12 @@ class CoordinatorBackend:
     def resume(self, rank: int) -> None:
         """Record that a paused worker has data again."""
 
+    def request_zeros_once(self, rank: int) -> list[Action]:
+        """Ask a worker without data to join the exchange in progress, if that needs it, but no later exchange."""
+        requests = self.pause(rank)
+        self.resume(rank)
+        return requests
+
     def end_epoch(self) -> list[Action]:
         """Handle an epoch boundary, at which all workers are idle."""
         return []

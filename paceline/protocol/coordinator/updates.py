@@ -152,7 +152,8 @@ class UpdateLoop:
             out += self.tuner.revise(self.workers, sum(self.versions))
 
         # To save messages, servers report arrived contributions only once they have as many as the next update needs.
-        # With several optimizers they must report each one, to reveal workers that wait in different optimizers.
+        # With several optimizers they must report each one. If worker 0 steps optimizer A while worker 1 steps B,
+        # neither update gets enough, and the coordinator can break that deadlock only if it knows of both.
         report_batch_size = 1 if has_several_optimizers else rounds.contributions_needed
         releases = self._complete_releases(updated.released)
         out += self.backend.update(optimizer_index, updated, releases, report_batch_size)
@@ -176,16 +177,17 @@ class UpdateLoop:
     def _update_event(self, optimizer_index: int, updated: Updated) -> LogEvent:
         """Describe an update for the event log. Call it before the dispatcher settles and forgets its batches."""
         update = updated.update
-        parts = []
+        contributions = []
         for term in update.terms:
             contribution = term.contribution
-            parts.append((contribution.worker, contribution.step, contribution.weight, term.staleness))
+            contributions.append((contribution.worker, contribution.step, contribution.weight, term.staleness))
         ranges = []  # The examples that the update has used.
         for announce in updated.announced.values():
             ranges += batches.ranges(self.epochs.dispatcher, announce.grants)
+        # The log's keys are released names: "parts" are the contributions, and "part" is the optimizer's index.
         fields: dict[str, Any] = {
             "version": update.version,
-            "parts": parts,
+            "parts": contributions,
             "lr_scale": update.lr_scale,
             "ranges": ranges,
         }
@@ -244,10 +246,9 @@ class UpdateLoop:
         self.stalled.discard(worker)
         out: list[Action] = []
         if isinstance(reply, m.EpochOver):
-            # An all-reduce in progress may still need this worker's zeros, and `pause` asks it for them. Only that
-            # request is wanted, so `resume` follows at once.
-            out += self.backend.pause(worker)
-            self.backend.resume(worker)
+            # An all-reduce needs every worker, so one without a batch takes part with a gradient of zeros. This worker
+            # is about to leave its loop, and must first do so for an all-reduce that is still in progress.
+            out += self.backend.request_zeros_once(worker)
         # The weights are sent now, before other workers resume and change them.
         commands, sent = self.send_weights(worker)
         return [*out, *commands, SendTo(("worker", worker), msgspec.structs.replace(reply, now=sent))]
@@ -280,8 +281,10 @@ class UpdateLoop:
         edits = self.edits
         accepted_before = edits.accepted
         out: list[Action] = []
-        # The first worker's copy of an edit wins, and that should be the worker with the highest step.
-        for key, announce in sorted(updated.announced.items(), key=lambda item: -item[1].step):
+        # A script that edits at step 100 gets there first on the worker with the most steps. The tracker takes an edit
+        # for new if no other worker has got as far, so it must count that worker's step before those of the others.
+        furthest_first = sorted(updated.announced.items(), key=lambda item: -item[1].step)
+        for key, announce in furthest_first:
             if key not in updated.deferred:  # The edits of a deferred contribution were resolved when it was deferred.
                 out += self._resolve_edits_of_step(key[0], announce)
         has_new_edit = edits.accepted > accepted_before

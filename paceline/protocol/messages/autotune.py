@@ -84,6 +84,11 @@ class SyncPlan(Message, frozen=True, tag="SyncPlan"):
     def is_local(self) -> bool:
         return self.every > 1 or self.stays_local
 
+    @property
+    def may_switch_next(self) -> bool:
+        """Whether the next plan may start local steps."""
+        return not self.is_final
+
 
 class UseCodec(Message, frozen=True, tag="UseCodec"):
     """A worker asks a shard to compress the returned weights with this codec from now on. `hashes` identify the weights

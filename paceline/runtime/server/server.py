@@ -100,8 +100,9 @@ class Server:
         self._log = log
         self._folder = folder
         self._session = secrets.token_hex(8)
-        self._launched = admission.launched if admission.slots else job.workers
-        """The number of workers that the launcher starts itself: all of them, if there are no slots for joining."""
+        can_workers_join = admission.slots > 0
+        self._launched = admission.launched if can_workers_join else job.workers
+        """The number of workers that the launcher starts itself. Any others *join*, as with `paceline join`."""
         is_colocated = job.servers.placement == "colocated"
         self._logs = LogLocations(str(folder / "log"), is_colocated, self._launched, job.is_pooled)
         self._on_checkpoint_done: Callable[[], object] = lambda: None
@@ -272,7 +273,8 @@ class Server:
         """Tell the coordinator that a worker or server has identified itself."""
         if self._coordinator is not None:
             peer: Peer = link.peer
-            # A link that is tunnelled through another has no heartbeats of its own, so its silence means nothing.
+            # A *tunnelled* link has no network connection of its own: its messages travel inside a machine's link to
+            # the hub. That link has the heartbeats, so the silence of this one means nothing.
             self._coordinator.arrive(peer.member, peer.incarnation, time.monotonic(), has_lease=not link.is_tunnelled)
 
     def _on_closed(self, link: Link, error: Exception | None) -> None:
@@ -282,7 +284,7 @@ class Server:
         if self._hub is not None:
             self._hub.on_closed(link)
         if self._coordinator is not None:
-            self._coordinator.mirrors.on_closed(link)
+            self._coordinator.mirrors.on_closed(link)  # Mirrors are machines that keep copies of the checkpoints.
         self._exit_if_unneeded()
         if link.peer is not None:
             self._on_lane_closed(link, link.peer, error)
@@ -347,7 +349,8 @@ class Server:
     def _heartbeat(self) -> None:
         """Send heartbeats from server 0 to everyone, and from the other servers to it.
 
-        This runs in a thread of its own, so that it continues while the event loop is in a long computation.
+        This runs in a thread of its own, so that it continues while the event loop is in a long computation. The
+        thread holds the loop's lock, and a failed send closes its link only later, so `_links` cannot change meanwhile.
         """
         links = self._links.values() if self._link_to_primary is None else [self._link_to_primary.link]
         for link in links:
@@ -394,7 +397,11 @@ class Server:
             self._stop(by_name(failed.error)(failed.what, failed.fix))
 
     def _stop(self, error: PacelineError | None) -> None:
-        """Shut down once joined workers have completed their logs. Links that close from now on are not failures."""
+        """Begin to shut down. Links that close from now on are not failures.
+
+        Workers that have joined may still be writing their last events, which the run's summary needs. The server
+        waits for their links to close, for at most `GRACE_S`.
+        """
         if self._closing.has_begun:  # The first reason counts.
             return
         self.error = error
@@ -403,6 +410,7 @@ class Server:
         if self._reception is not None:
             # The launcher answers these errors with a restart, so workers that arrive meanwhile should try again.
             resumes_after_loss = isinstance(error, ServerLost) and self.job.restarts_servers
+            # A *way* is how several machines divide the work. After a restart they choose one that needs less memory.
             ran_out_of_memory = isinstance(error, WayTooLarge)
             self._reception.will_restart = resumes_after_loss or ran_out_of_memory
         self._peers.announce_close()
