@@ -63,7 +63,8 @@ class Puller:
         self._begun_s: float | None = None
         """The time of the last `begin`, until the worker first needs some of the new weights."""
         self.deferred_s = 0.0
-        """How long the worker computed after the last `begin`, until it needed some of the new weights."""
+        """How long the worker computed after the last `begin`, until it needed some of the new weights. `auto_codec.py`
+        chooses the compression, and does not count this part of the download as time lost."""
 
     def install_hooks(self, model: nn.Module) -> None:
         """Make `begin` return at once, and the model's forward pass wait for each chunk where it needs it."""
@@ -86,7 +87,11 @@ class Puller:
             self._client.run(self._protocol.wait_for(chunks), self.execute)
 
     def execute(self, command: Command) -> None:
-        """Carry out the commands of `ServerProtocol` that move weights, and ignore the others."""
+        """Carry out the commands of `ServerProtocol` that move weights, and ignore the others.
+
+        `ServerExchange` also passes on the commands of joining. The servers of a new run have no weights, so they ask
+        the first workers to upload theirs.
+        """
         if isinstance(command, Upload):
             upload(self._client, self._replica, command.chunks)
         elif isinstance(command, ReceiveWeights):
@@ -115,8 +120,8 @@ class Puller:
         self._replica.finish_load()  # It samples the weights, to notice if the script changes them later.
         if self._segment is not None:
             # The weights are copied out of the servers' shared memory, so the servers may overwrite it.
-            for server, last_transfer in self._receiver.sent.items():
-                self._segment.acknowledge(server, last_transfer)
+            for server, sequence_number in self._receiver.last_received.items():
+                self._segment.acknowledge(server, sequence_number)
 
 
 def upload(client: Client, replica: Replica, indices: Sequence[int] | None = None) -> None:

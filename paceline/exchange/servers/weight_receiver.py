@@ -60,7 +60,7 @@ class WeightReceiver:
         self._offsets = [aligned_offsets({chunk.index: chunk.nbytes for chunk in chunks})[0] for chunks in shards]
         self._slots: list[list[Segment]] = [[] for _ in shards]
         self._buffers: dict[int, memoryview] = {}
-        self.sent: dict[int, int] = {}
+        self.last_received: dict[int, int] = {}
         """The latest sequence number received from each shard."""
         self.arrived_s = 0.0
         """The `time.perf_counter` time at which the latest chunk arrived."""
@@ -87,7 +87,7 @@ class WeightReceiver:
         found: list[m.Weights] = self._client.wait(self._arrived.pop_ready)
         for message in found:
             shard = self._chunks[message.chunk].shard
-            self.sent[shard] = max(message.sent, self.sent.get(shard, 0))
+            self.last_received[shard] = max(message.sent, self.last_received.get(shard, 0))
         return ((message, self._source(message)) for message in found)
 
     def shared_memory(self, chunk: Chunk) -> memoryview | None:
@@ -135,7 +135,7 @@ class WeightReceiver:
         self._slots[server].append(Segment.attach(slot.path, slot.nbytes))
 
     def _reset_slots(self) -> None:
-        self.sent.clear()
+        self.last_received.clear()
         self._slots = [[] for _ in self._slots]
 
     def _allocate(self, values: m.Weights, nbytes: int) -> memoryview:
