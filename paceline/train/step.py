@@ -337,7 +337,7 @@ class Stepper:
         finally:
             if self.is_last_micro_batch:
                 self._micro_batches = 0
-            self._in_flight.is_in_window = not self.is_last_micro_batch
+            self._in_flight.awaits_micro_batches = not self.is_last_micro_batch
             self.is_in_accumulate = False
             self.is_last_micro_batch = True
 
@@ -350,7 +350,7 @@ class Stepper:
                 self.step(optimizer_index)
         self.is_in_accumulate = False
         self._micro_batches = 0
-        self._in_flight.is_in_window = False
+        self._in_flight.awaits_micro_batches = False
 
     def before_backward(self, loss: Any) -> None:
         """Note the start of one of the script's backward passes."""
@@ -425,7 +425,7 @@ class Stepper:
         for window in self.windows:
             window.clear()
         self._micro_batches = 0
-        self._in_flight.is_in_window = False
+        self._in_flight.awaits_micro_batches = False
         self._in_flight.grants.mark_lost()
 
     def begin_phase(self) -> None:

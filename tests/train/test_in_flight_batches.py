@@ -232,7 +232,7 @@ def test_gradients_left_over_count_in_the_next_epoch() -> None:
     loop.drawn.finish_pass()
     loop.drawn.begin_pass()
     loop.draw(4)
-    assert not loop.drawn.is_used, "it was of the pass before"
+    assert not loop.drawn.is_training_pass, "it was of the pass before"
     loop.backward()
     assert loop.step() == (7, [1], [])
 
@@ -241,17 +241,17 @@ def test_a_pass_is_used_once_something_of_it_was_trained_on() -> None:
     loop = Loop()
     loop.drawn.begin_pass()
     loop.draw(3)
-    assert not loop.drawn.is_used
+    assert not loop.drawn.is_training_pass
     loop.backward()
-    assert loop.drawn.is_used
+    assert loop.drawn.is_training_pass
     loop.zero_grad()
-    assert not loop.drawn.is_used
+    assert not loop.drawn.is_training_pass
     loop.backward()
     loop.step()
     loop.zero_grad()
-    assert loop.drawn.is_used
+    assert loop.drawn.is_training_pass
     loop.drawn.begin_pass()
-    assert not loop.drawn.is_used
+    assert not loop.drawn.is_training_pass
 
 
 def test_a_step_on_an_unsharded_batch_raises() -> None:

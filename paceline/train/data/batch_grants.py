@@ -70,7 +70,7 @@ class BatchGrants:
         """Discard an optimizer's step, and return the grants that this worker still held."""
         self._history.forget_gradients(optimizer_index)
         for batch in self._history.batches:
-            if self._history.is_open:  # The other optimizers have yet to discard their steps on this batch.
+            if self._history.is_at_batch:  # The other optimizers have yet to discard their steps on this batch.
                 batch.lost = batch.lost - {optimizer_index}
             else:
                 batch.lost = set()

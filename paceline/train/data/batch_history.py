@@ -77,7 +77,7 @@ class BatchHistory:
         batches: The records, oldest first. There is always one, because a placeholder stands in for a missing loader.
         trackers: Observe the gradients of each optimizer.
         pass_index: The number of the current pass over the loader.
-        is_open: Whether the loop is at a batch of a pass that it has neither left nor finished.
+        is_at_batch: Whether the loop is at a batch of a pass that it has neither left nor finished.
         draws_first: Whether the loop has ever drawn several batches, and only then computed them.
     """
 
@@ -85,7 +85,7 @@ class BatchHistory:
         self.pass_index = 0
         self.batches = [Batch(self.pass_index, usual_size, count=0)]
         self.trackers: Sequence[GradientTracker] = ()
-        self.is_open = False
+        self.is_at_batch = False
         self.draws_first = False
         self._usual_size = usual_size
         """The largest size so far, which a placeholder gets."""
@@ -99,23 +99,44 @@ class BatchHistory:
         """The batch that the loop has drawn last, or a placeholder."""
         return self.batches[-1]
 
+    @property
+    def batches_of_pass(self) -> list[Batch]:
+        """The records of the current pass over the loader."""
+        return [batch for batch in self.batches if batch.pass_index == self.pass_index]
+
+    def pass_has_gradients(self) -> bool:
+        """Return whether an optimizer holds new gradients of a batch of this pass, even of one that it has used."""
+        return any(batch.reached for batch in self.batches_of_pass)
+
+    def pass_awaits_step(self) -> bool:
+        """Return whether an optimizer holds gradients of a batch of this pass, and has made no step on that batch."""
+        return any(batch.awaits_step for batch in self.batches_of_pass)
+
+    def earlier_batch_awaits_step(self) -> bool:
+        """Return whether an optimizer holds gradients of a batch before `current`, and has made no step on it."""
+        return any(batch.awaits_step for batch in self.batches[:-1])
+
+    def has_batches_drawn_ahead(self) -> bool:
+        """Return whether the loop is known to draw several batches before it computes them, and holds some now."""
+        return self.draws_first and bool(self.waiting())
+
     # Drawing batches --------------------------------------------------------------------------------------------------
 
     def add(self, size: float, grant: int | None, examples: float | None) -> None:
         """Record the loop's next batch. Call `poll` first, or earlier backward passes would count for this batch."""
-        if not self.is_open:
+        if not self.is_at_batch:
             # Of an earlier pass, only batches that have gradients or are yet to be computed can enter a step.
             waiting = self.waiting() if self.draws_first else []
             self.batches = [batch for batch in self.batches if batch.reached or batch in waiting]
         self._merge_neighbours()
         self.batches.append(Batch(self.pass_index, size, grant=grant, examples=examples))
-        self.is_open = True
+        self.is_at_batch = True
         self._usual_size = max(self._usual_size, size)
 
     def add_placeholder(self) -> None:
         """Record that the loader is exhausted. Later steps use other data, and get the usual batch size as weight."""
         self.batches.append(Batch(self.pass_index, self._usual_size, count=0))
-        self.is_open = False
+        self.is_at_batch = False
 
     def _merge_neighbours(self) -> None:
         """Merge neighbouring records in the same state, which bounds memory if an optimizer rarely steps."""

@@ -32,20 +32,23 @@ from paceline.train.data.gradient_tracker import GradientTracker
 class InFlightBatches:
     """The state of a worker's training loop, which its loader and its `Stepper` share.
 
-    A batch belongs to an optimizer's step if gradients arrived after it was drawn, and before the next batch or step. A
-    loop may therefore skip a batch, accumulate several, or use one in several steps. Gradients that were assigned
-    without a backward pass cover all batches since the last step. A step without gradients has weight 0.
+    A batch belongs to an optimizer's step if one of the backward passes since its last step is assigned to that batch.
+    A loop may therefore skip a batch, accumulate several, or use one in several steps. The rules are:
+
+    - A backward pass is for the batch that was drawn last.
+    - If the loop draws several batches and only then computes, each backward pass is for one of them.
+    - Gradients that the script sets without a backward pass cover all batches since the last step.
+    - A step without gradients has weight 0.
 
     Attributes:
-        history: Has a record of each batch that may still enter a step. A record's `reached` names the optimizers that
-            hold gradients of that batch.
+        history: Applies these rules, and has a record of each batch that may still enter a step.
         weigher: Turns a step's batches into its weight.
         grants: Sorts the grants into used and skipped ones.
         steps: The number of optimizer steps that used a batch.
         is_last: Set by the loader if no batch follows for now. `worker.accumulate` must then step with this one.
         is_evaluating: Set by the loader if the current batch was drawn with gradients disabled. All workers then have
             the same batch.
-        is_in_window: Set by the `Stepper` while `worker.accumulate` needs further micro-batches for its step.
+        awaits_micro_batches: Set by the `Stepper` while `worker.accumulate` needs further ones for its step.
         is_batch_used: For `SyncBatchNorm`: whether the current batch has had a step, or a backward pass through it.
         used_unsaved_gradients: For a warning: whether the last step used gradients from before a point at which a
             checkpoint could be taken. No checkpoint contains gradients, so a resumed run would lack them.
@@ -57,7 +60,7 @@ class InFlightBatches:
         self.grants = BatchGrants(self.history)
         self.steps = 0
         self.is_last = False
-        self.is_in_window = False
+        self.awaits_micro_batches = False
         self.is_evaluating = False
         self.is_batch_used = True
         self.used_unsaved_gradients = False
@@ -150,48 +153,50 @@ class InFlightBatches:
         self.weigher.is_filler = False  # The last batch may have been a copy of another worker's, without weight.
 
     def leave_pass(self) -> None:
-        """Record that the loop has left the pass. It may still compute the last batch."""
-        self.history.is_open = False
+        """Record that the loop has left the pass.
+
+        Later backward passes still count for its last batch, as they must after `batch = next(iter(loader))`.
+        """
+        self.history.is_at_batch = False
 
     # Where the loop stands --------------------------------------------------------------------------------------------
 
     @property
     def is_between_steps(self) -> bool:
         """Whether the loop has received no batch since its last complete step, or since the start of the pass."""
-        has_no_batch_since_step = self.steps != self._steps_at_batch
-        return has_no_batch_since_step and not self.is_in_window
+        if self.awaits_micro_batches:
+            return False
+        is_before_first_batch = self._steps_at_batch is None
+        return is_before_first_batch or self.steps != self._steps_at_batch
 
     @property
-    def is_used(self) -> bool:
-        """Whether this pass trains: a step has used one of its batches, or the next step will."""
-        history = self.history
-        history.poll()
-        if self._has_stepped_in_pass:
-            return True
-        return any(batch.reached for batch in history.batches if batch.pass_index == history.pass_index)
+    def is_training_pass(self) -> bool:
+        """Whether a step has used a batch of this pass, or the next step will."""
+        self.history.poll()
+        return self._has_stepped_in_pass or self.history.pass_has_gradients()
 
     @property
-    def has_short_window(self) -> bool:
+    def has_batches_left_to_compute(self) -> bool:
         """Whether the loop holds batches that it will compute only once the loader has ended.
 
         A loop that draws four batches and then computes them still holds two when a loader of ten ends.
         """
-        return self.is_used and self.history.draws_first and bool(self.history.waiting())
+        return self.is_training_pass and self.history.has_batches_drawn_ahead()
 
     @property
     def has_unused_gradients(self) -> bool:
-        """Whether this pass computed gradients that no step has used."""
-        history = self.history
-        history.poll()
-        return any(batch.awaits_step for batch in history.batches if batch.pass_index == history.pass_index)
+        """Whether this pass has computed gradients of a batch that no step of their optimizer has used."""
+        self.history.poll()
+        return self.history.pass_awaits_step()
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether the loop is at a batch, or has yet to step on earlier ones."""
-        history = self.history
-        history.poll()
-        is_at_batch = history.is_open
-        return is_at_batch or any(batch.awaits_step for batch in history.batches[:-1])
+        """Whether the loop is at a batch, or has yet to step on earlier ones. It may then step after `stopped`.
+
+        Outside a pass, the newest record collects the backward passes on any other data, so only earlier ones count.
+        """
+        self.history.poll()
+        return self.history.is_at_batch or self.history.earlier_batch_awaits_step()
 
     # A split worker runs the loop in several processes, called ranks. `SplitInFlightBatches` overrides these methods to
     # make them agree. A worker that is one process has nothing to do.

@@ -55,9 +55,9 @@ class EpochIterator:
 
     Args:
         source: Yields this worker's batches of an epoch.
-        in_flight: Follows each batch into the optimizer step that uses it. Its `is_used` says whether this pass has
-            trained, and its `stopped` whether training has ended. Its `pool` matters only if a worker has several
-            processes, and makes them agree on what the loop has done with its batches.
+        in_flight: Follows each batch into the optimizer step that uses it. Its `stopped` says whether training has
+            ended. Its `pool` matters only if a worker has several processes, and makes them agree on what the loop has
+            done with its batches.
         meter: Measures the time spent loading.
         look_ahead: Whether steps accumulate gradients, and so must know which batch is an epoch's last.
         flush: Sends what this worker has yet to contribute, at the end of an epoch.
@@ -186,10 +186,10 @@ class EpochIterator:
                 self._in_flight.pool("the end of the loader")
                 # A loop that draws several batches before it computes them may still hold some. The epoch then stays
                 # open until this worker has stepped.
-                if self._in_flight.has_short_window:
+                if self._in_flight.has_batches_left_to_compute:
                     return
                 self._wait_for_epoch_end()
-            if was_read and not self._in_flight.is_used and not self._in_flight.stopped:
+            if was_read and not self._in_flight.is_training_pass and not self._in_flight.stopped:
                 self._warn_partial_evaluation()
         finally:
             if self._current_pass is this_pass:  # Otherwise a later pass has already cleaned up after this one.
@@ -221,7 +221,7 @@ class EpochIterator:
         self._warn_unstepped_tail()
 
         # If the previous pass was a peek, the epoch stays the same, and this worker gets those batches again.
-        is_new_epoch = self._is_epoch_over or self._in_flight.is_used
+        is_new_epoch = self._is_epoch_over or self._in_flight.is_training_pass
         self._consecutive_peeks = 0 if is_new_epoch else self._consecutive_peeks + 1
         unused_grants = self._in_flight.grants.release()
         self._give_back(unused_grants, skip=is_new_epoch or self._consecutive_peeks > MAX_PEEKS)
@@ -278,7 +278,7 @@ class EpochIterator:
         self._client.return_batches(self.source.pop_unread_grants())
         self._in_flight.leave_pass()
         # A `break` after some training ends the epoch for this worker. A peek leaves it open.
-        if not self._is_epoch_over and self._in_flight.is_used:
+        if not self._is_epoch_over and self._in_flight.is_training_pass:
             self._is_epoch_over = True
             self._client.send(m.LeaveEpoch(self.epoch))
 
@@ -335,7 +335,7 @@ class EpochIterator:
 
     def _after_batch(self) -> None:
         """Record that the loop has run its body, and asks for another batch."""
-        self._collectives.after_batch(lambda: self._in_flight.is_used)
+        self._collectives.after_batch(lambda: self._in_flight.is_training_pass)
         self._replay.after_batch()
         self._in_flight.after_batch()
         self._client.raise_if_interrupted()
