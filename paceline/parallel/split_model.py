@@ -182,13 +182,22 @@ class SplitModel:
         elif self.shared is not None:
             self.shared.finish_gradients()
 
+    def timing_overhead(self) -> contextlib.AbstractContextManager[None]:
+        """Time a block as work that one process would not need. The estimate of one machine's speed leaves it out."""
+        return contextlib.nullcontext() if self.shared is None else self.shared.gradients.overhead()
+
+    def share_config_changes(self) -> None:
+        """Give all ranks what a forward pass has filled into the model's config on only some. All ranks call this."""
+        if self.shared is not None:
+            self.shared.inferred_settings.spread(self.mesh)
+
     def gradient_norm(self, shards: Iterable[ParameterShard] | None = None, norm_type: float = 2.0) -> float:
         """Return the norm of the finished gradients, counting each element once. All ranks get the same number."""
         own = self.local_norms(self.shards if shards is None else shards, norm_type)
-        return total_norm(self.mesh.all_gather("the gradient norm", own), norm_type)
+        return combine_norms(self.mesh.all_gather("the gradient norm", own), norm_type)
 
     def local_norms(self, shards: Iterable[ParameterShard], norm_type: float) -> list[float]:
-        """Return the norm of each gradient that this rank counts, for `total_norm`."""
+        """Return the norm of each gradient that this rank counts, for `combine_norms`."""
         return norms_of([each for shard, each in local_gradients(shards).items() if shard.is_primary], norm_type)
 
     def _split(
@@ -292,7 +301,7 @@ class SplitModel:
         return {name: shards[id(tensor)] for name, tensor in named if id(tensor) in shards}
 
 
-def total_norm(norms_by_rank: Iterable[Sequence[float]], norm_type: float) -> float:
+def combine_norms(norms_by_rank: Iterable[Sequence[float]], norm_type: float) -> float:
     """Combine the ranks' `local_norms`. Sorting them makes the result independent of which rank holds which block."""
     found = torch.tensor([norm for norms in norms_by_rank for norm in norms], dtype=torch.float64, device="cpu")
     return torch.linalg.vector_norm(found.sort().values, norm_type).item() if len(found) else 0.0

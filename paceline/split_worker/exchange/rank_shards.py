@@ -39,7 +39,7 @@ from paceline.model.serialization.optimizer_state import State, is_per_element
 from paceline.model.spec import FROZEN
 from paceline.parallel.region import Region
 from paceline.parallel.shards import ParameterShard, TensorShard, local_gradients, to_local
-from paceline.parallel.split_model import SplitModel, total_norm
+from paceline.parallel.split_model import SplitModel, combine_norms
 from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
 from paceline.torch_private import DisableTorchFunctionSubclass, own_buffers, version_of
 
@@ -359,7 +359,7 @@ class RankShards:
         if max_norm:
             # Elements that several ranks hold count only on the first of those, their primary.
             counted = [gradient for index, gradient in gradients.items() if self.split.shards[index].is_primary]
-            norm = total_norm(self.mesh.all_gather("gradient norm", norms_of(counted)), norm_type=2.0)
+            norm = combine_norms(self.mesh.all_gather("gradient norm", norms_of(counted)), norm_type=2.0)
         clip_(gradients.values(), norm=norm, max_norm=max_norm, max_value=max_value or None)
 
         custom = self.custom.get(optimizer_index)

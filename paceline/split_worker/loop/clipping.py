@@ -6,14 +6,16 @@ its relatives to a *clipper*, which `preparation.py` creates. The script makes t
 of shards, and holds all, some or none of the elements of each. A *worker* is one model replica with all of its ranks.
 
 With several workers, the limit must apply to their average gradient, which exists only in `optimizer.step()`.
-`SplitClipper` therefore measures the norm, and only records the limit for that step. `worker.clip_grad_norm_` always
-goes this way. In a run of one worker, PyTorch's functions use the subclass in `immediate_clipping.py` instead.
+`SplitClipper` therefore measures the norm, and usually only records the limit for that step. It changes `.grad` at once
+only if there is no average to wait for, as after `worker.average_gradients()`. In a run of one worker, it serves only
+`worker.clip_grad_norm_` and `worker.clip_grad_value_`, and PyTorch's functions use `immediate_clipping.py`.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -25,12 +27,12 @@ from paceline.errors import ModelError
 from paceline.exchange.common.optimizer_control import clip_
 from paceline.job import Job
 from paceline.parallel.shards import ParameterShard, local_gradients, to_local
-from paceline.parallel.split_model import SplitModel, total_norm
+from paceline.parallel.split_model import SplitModel, combine_norms
 from paceline.parallel.whole.parameter import WholeGradient
 from paceline.parallel.whole.scope import using_shards
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper, listed
-from paceline.train.optim.joint_clipping import ClipTarget, JointClip
+from paceline.train.optim.joint_clipping import JointClip, SplitJointClip
 
 
 class ClipReport(Struct, array_like=True):
@@ -125,11 +127,11 @@ class SplitClipper(Clipper):
     # The operations that the base class uses --------------------------------------------------------------------------
 
     def scale(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
-        """Clip this rank's gradients now, by the `norm` over all ranks."""
+        """Clip this rank's gradients by the `norm` over all ranks, when there is no average to wait for."""
         scale_shards(self._select(parameters).shards, max_norm, norm)
 
     def clamp(self, parameters: list[Tensor], clip_value: float) -> None:
-        """Clamp this rank's gradients now."""
+        """Clamp this rank's gradients, when there is no average to wait for."""
         gradients = local_gradients(self._select(parameters).shards)
         clip_(gradients.values(), max_value=clip_value)
 
@@ -138,13 +140,16 @@ class SplitClipper(Clipper):
         return id(parameter) in self._ids_with_gradient
 
     def _make_joint(self, windows: Sequence[Window], untrained: Mapping[str, Tensor]) -> JointClip:
-        if self._is_averaged:  # `SplitJointClip` measures one worker's gradients, and not the average.
+        """Return the record of a call whose norm spans several optimizers, or parameters that no optimizer trains."""
+        if self._is_averaged:  # `_l2_norm` measures one worker's gradients, and not the average.
             span = f"{next(iter(untrained))}, which no optimizer trains" if untrained else f"{len(windows)} optimizers"
             raise ModelError(
                 f"several split workers cannot clip by a norm that includes {span}",
                 "clip the parameters of each optimizer in a call of its own",
             )
-        return SplitJointClip(windows, untrained, self._split)
+        measure = functools.partial(_l2_norm, self._split)  # The base class records limits for no other kind of norm.
+        scale = functools.partial(_scale_parameters, self._split)
+        return SplitJointClip(windows, untrained, measure, scale)
 
     # Agreeing with the other ranks ------------------------------------------------------------------------------------
 
@@ -173,7 +178,7 @@ class SplitClipper(Clipper):
         selected = {shard for report in reports for shard in self._flagged(report.is_listed)}
         norm = None
         if norm_type is not None and all(self._has_all_norms(report, selected) for report in reports):
-            norm = total_norm([report.norms for report in reports], norm_type)
+            norm = combine_norms([report.norms for report in reports], norm_type)
         return _Selection(shards=[shard for shard in shards if shard in selected], norm=norm)
 
     def _has_all_norms(self, report: ClipReport, selected: set[ParameterShard]) -> bool:
@@ -226,55 +231,16 @@ class SplitClipper(Clipper):
         return norm if float(norm) == norms[0] else torch.full_like(norm, norms[0])
 
 
-class SplitJointClip(JointClip):
-    """A recorded limit on a norm over several optimizers, or over parameters that no optimizer trains.
+def _l2_norm(split: SplitModel, gradients: Mapping[str, Tensor]) -> float:
+    """Return the norm of the gradients that all ranks pass, by parameter name. This is a collective."""
+    # Elements that several ranks hold count only on the first of those, their primary.
+    counted = [shard for shard in split.shards if shard.is_primary and shard.name in gradients]
+    rank_norm = math.hypot(*(float(to_local(gradients[shard.name]).norm()) for shard in counted))
+    return math.hypot(*split.mesh.all_gather("clipping", rank_norm))
 
-    Say the script clips an encoder and a decoder in one call, and each has its own optimizer. The encoder's `step()`
-    calls `gather`, which measures the norm of both and clips the encoder. It then calls the base class's `finish`,
-    which clips the decoder by the same norm. The inherited `limits` has the limit of each window or untrained name.
 
-    Args:
-        windows: The accumulation windows of the optimizers whose gradients count. Each optimizer has one.
-        untrained: The other parameters whose gradients count, by name.
-        split: The model.
-    """
-
-    def __init__(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor], split: SplitModel) -> None:
-        super().__init__(windows, untrained)
-        self._split = split
-        self._untrained_names = set(untrained)
-        """The same on all ranks. The base class's `_untrained` has only the gradients that this rank holds."""
-
-    def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
-        """Return whether the norm is measured over exactly these gradients."""
-        return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
-
-    @torch.no_grad()
-    def gather(
-        self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
-    ) -> dict[str, Tensor] | None:
-        """Measure the norm over all ranks, and clip the gradients of `first`, the optimizer that is about to step.
-
-        The base class returns the gradients that the other workers need for the norm of their average. This class is
-        used only where steps are not averaged, so it returns none. `accumulated` gradients are in `.grad` already.
-        """
-        split = self._split
-        own = {name: parameter.grad for name, parameter in first.parameters.items() if parameter.grad is not None}
-        gradients = own | self._others(first, weight)  # Those of the other optimizers and the untrained parameters.
-
-        # Elements that several ranks hold count only on the first of those, their primary.
-        counted = [shard for shard in split.shards if shard.is_primary and shard.name in gradients]
-        rank_norm = math.hypot(*(float(to_local(gradients[shard.name]).norm()) for shard in counted))
-        self._own_norm = math.hypot(*split.mesh.all_gather("clipping", rank_norm))
-
-        # `finish` scales every target that has a limit, and this rank may lack an untrained parameter's gradient.
-        self.limits = {
-            target: limit
-            for target, limit in self.limits.items()
-            if target in self.windows or target in self._untrained
-        }
-        scale_shards(split.shards_of(first.parameters.values()), self.limits[first], self._own_norm)
-        return {}
+def _scale_parameters(split: SplitModel, parameters: Iterable[Tensor], max_norm: float, norm: float) -> None:
+    scale_shards(split.shards_of(parameters), max_norm, norm)
 
 
 def scale_shards(shards: Iterable[ParameterShard], max_norm: float, norm: Tensor | float) -> None:

@@ -5,7 +5,8 @@ class in `clipping.py` measures one norm over all ranks, but leaves the clipping
 workers average their gradients. One worker, as is usual with `machines`, has no average to wait for. `preparation.py`
 then has `ImmediateClipper` serve `clip_grad_norm_` and its relatives. All ranks must make each call.
 
-The ranks may be machines with slow links. If each holds all weights, a shortcut saves the round trip for the norm.
+The ranks may be machines with slow links. These may also split only the work, and each hold all weights. A shortcut
+then saves the round trip for the norm.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from paceline.exchange.common.optimizer_control import clip_
 from paceline.model.gradient_norms import norms_of
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.shards import local_gradients
-from paceline.parallel.split_model import total_norm
+from paceline.parallel.split_model import combine_norms
 from paceline.split_worker.loop.clipping import SplitClipper, has_doubles, norm_tensor, scale_shards
 from paceline.train.optim.deferred_clipping import listed
 
@@ -68,8 +69,9 @@ class ImmediateClipper(SplitClipper):
         """Clip without a round trip, if every machine holds all weights and the call covers all gradients.
 
         Each machine could then measure the norm alone. But devices may round it differently, and the replicas would
-        drift apart, so the last machine broadcasts its norm. That machine waits for nobody, so its message of
-        `optimizer.step()` follows right behind the norm. Rank 0 must wait for that message anyway.
+        drift apart, so the last machine broadcasts its norm. Waiting for it costs rank 0 almost nothing. In the
+        `optimizer.step()` that follows, rank 0 needs a message from every machine anyway, and the last machine, which
+        waits for nobody here, sends that message right behind the norm.
 
         Args:
             max_norm: The limit, or None to measure only.
@@ -93,7 +95,7 @@ class ImmediateClipper(SplitClipper):
         own_norm = None
         covers_all_gradients = listed_here.issuperset(by_shard)
         if covers_all_gradients:
-            own_norm = total_norm([norms_of(gradients, norm_type)], norm_type)
+            own_norm = combine_norms([norms_of(gradients, norm_type)], norm_type)
 
         # A call covers what any machine has passed. If the last one has passed all gradients, no other list matters.
         own = _ReplicaNorm(value=own_norm, is_double=has_doubles(listed_here))
@@ -101,7 +103,7 @@ class ImmediateClipper(SplitClipper):
         if shared.value is None:
             return None
         norm = norm_tensor(shared.value, shared.is_double)
-        clip_(gradients, norm, max_norm, if_nan=math.nan)
+        clip_(gradients, norm, max_norm, if_nan=math.nan)  # As in PyTorch, a NaN norm makes all gradients NaN.
 
         # The step checks that the gradients are finite, and need not read them again if that is known. This machine's
         # own norm proves that they were finite, and a factor between 0 and 1 has left them so.

@@ -2,10 +2,10 @@
 
 Every rank runs the whole script, so all of them call `SplitStepper.step` together. Rank 0 is the *leader*. A step:
 
-1. shares one `StepReport` from each rank, and checks that the ranks agree;
-2. completes the gradients, of which each rank may so far have only a part;
-3. makes the step of an unsplit worker, `Stepper.step`, in which the backend, called the *exchange*, applies them;
-4. lets the parts of the model that tune themselves act on the reports. All ranks have the same, so they decide alike.
+1. shares one `StepReport` from each rank to check that they agree, and finishes the gradients, of which each rank may
+   so far have only a part. These two come in either order;
+2. makes the step of an unsplit worker, `Stepper.step`, in which the backend, called the *exchange*, applies them;
+3. lets the parts of the model that tune themselves act on the reports. All ranks have the same, so they decide alike.
 
 With the job's `machines` setting, the ranks are machines that may have slow links, so each round trip counts. They
 time their steps to choose a *way* of sharing the work, such as a pipeline, and the bits to which they round gradients.
@@ -77,7 +77,9 @@ class SplitStepper(Stepper):
         is_in_accumulate: Inherited. Whether the script is inside `worker.accumulate()`, for any micro-batch.
         is_last_micro_batch: Inherited. Whether this step updates the model, as all do outside `worker.accumulate()`.
         count: Inherited. The steps so far.
-        split: This rank's part of the model, which `prepare` sets. Its `mesh` connects the ranks.
+        split: This rank's part of the model, which `prepare` sets. Its `mesh` connects the ranks, and its `whole` makes
+            the script's parameters behave like unsplit ones. Its `pipeline`, `adaptive` (which chooses the way) and
+            `compression` (which rounds gradients) are None where they do not apply.
         frozen_models: Models from `worker.prepare_frozen`, which wait here until `prepare` has made `split`.
         repeated_work: Times the script's own code between steps, which every machine repeats. Only the leader of
             `paceline run` has one.
@@ -93,7 +95,7 @@ class SplitStepper(Stepper):
         self.repeated_work: RepeatedWork | None = None
         self._replicated = ReplicatedTensors(context.job, context.rank)
         self._memory = MemorySampler()
-        self._timeline = PipelineTimeline(context.log)
+        self._pipeline_log = PipelineTimeline(context.log)
 
     def step(self, optimizer_index: int, skipped: bool = False) -> None:
         """Step an optimizer on all ranks. If a loss scaler has `skipped` the step on one rank, all skip it."""
@@ -118,34 +120,20 @@ class SplitStepper(Stepper):
 
     def _step_together(self, optimizer_index: int, skipped: bool) -> None:
         split = self.split
-        exchange = self._context.exchange
-        assert isinstance(exchange, SplitExchange)
-
-        # Before an update, the exchange needs each rank's `Inspection`, and gathers them unless it has been given them.
-        # Machines save that round trip by inspecting first. That cannot be done while a window may add to `.grad`.
-        inspects_early = self._job.machines > 1 and not self.is_in_accumulate
-        inspection = None
-        if inspects_early:
-            with self._overhead():
-                split.finish_gradients()
-                inspection = exchange.inspect(optimizer_index)
-        reports = self._share_reports(optimizer_index, skipped, inspection)
-        with self._overhead():
-            self._check_reports(reports)
-        exchange.inspections = [each.inspection for each in reports if each.inspection is not None]
-        if not inspects_early:
-            split.finish_gradients()
-
-        self._timeline.record(self.count, split.pipeline, split.mesh)
-        shared_model = split.shared  # It runs the script's model calls, if the ranks are machines or a pipeline.
-        if shared_model is not None:
-            # A forward pass may fill in a model's config, in code that only some ranks run.
-            shared_model.inferred_settings.spread(split.mesh)
+        # An update needs each rank's `Inspection` of its final gradients. With a window, those exist only later.
+        can_inspect_first = self._job.machines > 1 and not self.is_in_accumulate
+        if can_inspect_first:
+            reports = self._finish_gradients_then_report(optimizer_index, skipped)
+        else:
+            reports = self._report_then_finish_gradients(optimizer_index, skipped)
+        self._pipeline_log.record(self.count, split.pipeline, split.mesh)
+        split.share_config_changes()
 
         is_skipped = any(each.is_skipped for each in reports)
         super().step(optimizer_index, is_skipped)
+        self._settle_rounding_errors(optimizer_index, is_skipped)
 
-        self._update_compression(optimizer_index, is_skipped, reports)
+        self._review_rounding(reports)
         if split.pipeline is not None:
             split.pipeline.after_step([each.findings for each in reports])
         if self.is_in_accumulate:
@@ -153,14 +141,30 @@ class SplitStepper(Stepper):
             split.whole.forget_gradients()
         self._review_way(reports)
 
-    def _overhead(self) -> contextlib.AbstractContextManager[None]:
-        """Time a block as a cost of splitting. The machines estimate how fast one of them would be without it."""
-        shared_model = self.split.shared
-        return contextlib.nullcontext() if shared_model is None else shared_model.gradients.overhead()
+    # Before the update: reports and gradients -------------------------------------------------------------------------
+
+    def _report_then_finish_gradients(self, optimizer_index: int, skipped: bool) -> list[StepReport]:
+        """Take the usual order. The exchange later gathers each rank's `Inspection` in a round trip of its own."""
+        reports = self._share_reports(optimizer_index, skipped, inspection=None)
+        self._accept_reports(reports)
+        self.split.finish_gradients()
+        return reports
+
+    def _finish_gradients_then_report(self, optimizer_index: int, skipped: bool) -> list[StepReport]:
+        """Take the machines' order, which saves that round trip: the `Inspection` travels in the report."""
+        exchange = self._context.exchange
+        assert isinstance(exchange, SplitExchange)
+        # `finish_gradients` times its sums as overhead in either order. This block adds the inspection.
+        with self.split.timing_overhead():
+            self.split.finish_gradients()
+            inspection = exchange.inspect(optimizer_index)
+        reports = self._share_reports(optimizer_index, skipped, inspection)
+        self._accept_reports(reports)
+        return reports
 
     def _share_reports(self, optimizer_index: int, skipped: bool, inspection: Inspection | None) -> list[StepReport]:
         """Send this rank's report to the others, and return those of all ranks."""
-        way_tuner = self.split.adaptive  # Each of these three is None where it does not apply.
+        way_tuner = self.split.adaptive
         pipeline = self.split.pipeline
         compression = self.split.compression
         ends_iteration = self._ends_iteration(optimizer_index)
@@ -183,49 +187,26 @@ class SplitStepper(Stepper):
         gathered = self._in_flight.pool(place, extra=own)
         return msgspec.convert(gathered, list[StepReport])
 
-    def _check_reports(self, reports: Sequence[StepReport]) -> None:
+    def _accept_reports(self, reports: Sequence[StepReport]) -> None:
         """Record what the ranks have reported, and warn or raise on all of them if they disagree."""
-        if any(each.random_hashes for each in reports):
-            compare_random_states(self.split.mesh, self._job, [each.random_hashes for each in reports])
-        for rank, report in enumerate(reports):
-            if report.memory and self.split.mesh.is_leader:  # Only the leader's log reaches the run folder.
-                self._context.log.write("memory", rank=rank, **report.memory)
-        # `whole` makes the script's parameters behave like unsplit ones, so it must know where `.grad` is None.
-        self.split.whole.learn_gradients([each.has_gradients for each in reports])
-        self._replicated.compare(self.split, self.count, [each.weight_sample for each in reports])
-        self._in_flight.model_calls.on_step([each.inputs for each in reports])
+        split = self.split
+        with split.timing_overhead():
+            if any(each.random_hashes for each in reports):
+                compare_random_states(split.mesh, self._job, [each.random_hashes for each in reports])
+            for rank, report in enumerate(reports):
+                if report.memory and split.mesh.is_leader:  # Only the leader's log reaches the run folder.
+                    self._context.log.write("memory", rank=rank, **report.memory)
+            split.whole.learn_gradients([each.has_gradients for each in reports])  # It must know where `.grad` is None.
+            self._replicated.compare(split, self.count, [each.weight_sample for each in reports])
+            self._in_flight.model_calls.on_step([each.inputs for each in reports])
+        exchange = self._context.exchange
+        assert isinstance(exchange, SplitExchange)
+        exchange.inspections = [each.inspection for each in reports if each.inspection is not None]
 
-    def _update_compression(self, optimizer_index: int, is_skipped: bool, reports: Sequence[StepReport]) -> None:
-        """Settle the step's rounding errors, and let the machines choose their rounding from the reported times.
-
-        If a gradient of 0.26 is sent as 0.25, the error of 0.01 is *pending*. `on_applied` keeps it, to add it to the
-        next gradient. `on_rejected` drops it, because a gradient that no update has used must leave no trace.
-        """
-        compression = self.split.compression
-        if compression is None:
-            return
-        parameters = self.windows[optimizer_index].parameters.values()
-        if is_skipped:
-            compression.on_rejected(parameters)
-        else:
-            compression.on_applied(parameters)  # Nothing is pending if `_finish_step` has found the gradient unused.
-        sum_times = [each.sum_times for each in reports if each.sum_times is not None]
-        if sum_times:
-            compression.after_step(sum_times)
-
-    def _review_way(self, reports: Sequence[StepReport]) -> None:
-        """Give the step's times to the machines' tuner, which may change their way and move parameters."""
-        way_tuner = self.split.adaptive
-        if way_tuner is None or reports[0].times is None:
-            return
-        has_accumulated_gradients = any(window.weight for window in self.windows)
-        if not has_accumulated_gradients:  # Parameters must not move before those are used.
-            way_tuner.after_step([each.times for each in reports])
-
-    # `Stepper.step` calls these ---------------------------------------------------------------------------------------
+    # The update -------------------------------------------------------------------------------------------------------
 
     def _build_contribution(self, optimizer_index: int, weight: float) -> Contribution | None:
-        """Return what the exchange gets, or None if the gradients only go into the window.
+        """Return what `Stepper.step` gives the exchange, or None if the gradients only go into the window.
 
         A split worker's exchange reads only `.grad`, so accumulated gradients are put back there.
         """
@@ -236,16 +217,49 @@ class SplitStepper(Stepper):
         for name, gradient in (contribution.gradients or {}).items():
             parameter = window.parameters[name]
             parameter.grad = gradient.to(parameter.dtype)
-        # If the script has clipped several optimizers' gradients by one norm, `window.joint` applies that limit itself.
-        max_norm = None if window.joint else window.max_norm
-        return dataclasses.replace(contribution, gradients=None, max_norm=max_norm)
+        # The exchange clips by the norm of this optimizer's gradients. `SplitJointClip` serves any wider norm.
+        return dataclasses.replace(contribution, gradients=None, max_norm=window.max_norm_unless_joint)
+
+    # Rounding errors --------------------------------------------------------------------------------------------------
+    # If a gradient of 0.26 is sent as 0.25, the error of 0.01 is *pending*. `on_applied` keeps it, to add it to the
+    # next gradient. `on_rejected` drops it, because an unused gradient must leave no trace. After either call, nothing
+    # is pending, so a second one has no effect.
 
     def _finish_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
-        """Drop the pending rounding errors if the update has not used the gradient, as when it was not finite."""
+        """Within `Stepper.step`, drop the errors if the update has left the gradient out, as when it is not finite."""
         is_unused = result.discarded or not weight
         if self.split.compression is not None and is_unused:
             self.split.compression.on_rejected(self.windows[optimizer_index].parameters.values())
         super()._finish_step(optimizer_index, weight, read_version, result)
+
+    def _settle_rounding_errors(self, optimizer_index: int, is_skipped: bool) -> None:
+        """After `Stepper.step`, decide on the errors that are still pending, even if it has only filled the window."""
+        compression = self.split.compression
+        if compression is None:
+            return
+        parameters = self.windows[optimizer_index].parameters.values()
+        if is_skipped:
+            compression.on_rejected(parameters)
+        else:
+            compression.on_applied(parameters)
+
+    # After the update: tuning -----------------------------------------------------------------------------------------
+
+    def _review_rounding(self, reports: Sequence[StepReport]) -> None:
+        """Let the machines choose the bits of their next gradient sums from the times of this step's."""
+        compression = self.split.compression
+        sum_times = [each.sum_times for each in reports if each.sum_times is not None]
+        if compression is not None and sum_times:
+            compression.after_step(sum_times)
+
+    def _review_way(self, reports: Sequence[StepReport]) -> None:
+        """Give the step's times to the machines' tuner, which may change their way and move parameters."""
+        way_tuner = self.split.adaptive
+        if way_tuner is None or reports[0].times is None:
+            return
+        has_accumulated_gradients = any(window.weight for window in self.windows)
+        if not has_accumulated_gradients:  # Parameters must not move before those are used.
+            way_tuner.after_step([each.times for each in reports])
 
 
 class SplitGradientCheck(LocalGradientCheck):
@@ -261,10 +275,12 @@ class SplitGradientCheck(LocalGradientCheck):
         self._stepper = stepper
 
     def record_gradients(self) -> None:
+        """Start watching afresh. The base class calls this after a backward pass, and at a clipping call."""
         for binding in self._stepper.split.whole.bindings.values():
             binding.is_gradient_edited = False
 
     def edited_gradient(self, optimizer_index: int, is_scaled: bool) -> str | None:
+        """Name a gradient of this optimizer that the script has written since then, if there is one."""
         trained = self._stepper.windows[optimizer_index].parameters
         for shard, binding in self._stepper.split.whole.bindings.items():
             if binding.is_gradient_edited and shard.name in trained:

@@ -65,6 +65,11 @@ class Window:
         if value is not None:
             self.max_value = min(value, self.max_value or value)
 
+    @property
+    def max_norm_unless_joint(self) -> float | None:
+        """The limit on the norm, or None if that norm includes more than this optimizer's gradients."""
+        return None if self.joint else self.max_norm
+
     def accumulate(self, weight: float) -> None:
         """Move a micro-batch's gradients from the parameters into the mean."""
         total = self.weight + weight

@@ -2,12 +2,13 @@
 
 The first optimizer to step sends the other gradients along, so the backend measures the norm of the whole average.
 Every worker then scales its remaining gradients by the same factor, which scales their average by that factor too.
+`SplitJointClip` is the variant for a model that is split over several processes, called ranks.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import torch
@@ -103,6 +104,56 @@ class JointClip:
                 continue
             clip_(gradients, norm, limit, if_nan=0.0)
         self._trained, self._untrained = {}, {}  # so that zero_grad() frees the memory
+
+
+class SplitJointClip(JointClip):
+    """The joint clip of a split worker whose steps are not averaged with those of other workers.
+
+    Say the script clips an encoder and a decoder in one call, and each has its own optimizer. The encoder's `step()`
+    calls `gather`, which measures the norm of both and clips the encoder. It then calls `finish`, which clips the
+    decoder by the same norm.
+
+    Args:
+        windows: The optimizers whose gradients count towards the norm.
+        untrained: The other parameters whose gradients count, by name.
+        measure: Takes this rank's gradients by name, and returns the L2 norm over all ranks. It is a collective.
+        scale: Takes parameters, a limit and a norm, and clips this rank's gradients of those parameters.
+    """
+
+    def __init__(
+        self,
+        windows: Sequence[ClipTarget],
+        untrained: Mapping[str, Tensor],
+        measure: Callable[[Mapping[str, Tensor]], float],
+        scale: Callable[[Iterable[Tensor], float, float], None],
+    ) -> None:
+        super().__init__(windows, untrained)
+        self._measure = measure
+        self._scale = scale
+        self._untrained_names = set(untrained)
+        """The same on all ranks, whereas `_untrained` has only the gradients that this rank holds."""
+
+    def spans(self, windows: Sequence[ClipTarget], untrained: Mapping[str, Tensor]) -> bool:
+        """Return whether the norm is measured over exactly these gradients."""
+        return list(windows) == list(self.windows) and untrained.keys() == self._untrained_names
+
+    @torch.no_grad()
+    def gather(
+        self, first: ClipTarget, accumulated: Mapping[str, Tensor] | None, weight: float, on_bad: Callable[[str], None]
+    ) -> dict[str, Tensor]:
+        """Measure the norm, and clip the gradients of `first`. No other worker needs any, so the result is empty.
+
+        `accumulated` is not read, because a split worker has put those gradients into `.grad`. Nor is `on_bad` called.
+        """
+        self._own_norm = self._measure(_gradients(first.parameters) | self._others(first, weight))
+        self.limits = {target: limit for target, limit in self.limits.items() if self._can_scale(target)}
+        self._scale(first.parameters.values(), self.limits[first], self._own_norm)
+        return {}
+
+    def _can_scale(self, target: ClipTarget | str) -> bool:
+        """Return whether `finish` would find a target here. Another rank may hold an untrained parameter's gradient."""
+        is_untrained_name = isinstance(target, str)
+        return target in self._untrained if is_untrained_name else target in self.windows
 
 
 def _gradients(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
