@@ -48,16 +48,15 @@ class UnsteppedTail(NamedTuple):
 class EpochIterator:
     """Runs this worker's passes over its loader. Each pass is one epoch, which ends together on all workers.
 
-    A pass that is left before any batch was trained on, as in `next(iter(loader))`, is a *peek*. The next pass repeats
-    its batches. With gradients disabled, a pass covers the whole data and does not involve the other workers.
+    A pass with gradients enabled is a *training pass*, whether or not the script trains in it. One that is left before
+    any batch was trained on, as in `next(iter(loader))`, is a *peek*, and the next pass repeats its batches. A pass
+    with gradients disabled is an *evaluation pass*: it covers the whole data, and does not involve the other workers.
 
     Ctrl-C can interrupt the script's dataset only if a method with `@runs_script` calls it.
 
     Args:
         source: Yields this worker's batches of an epoch.
-        in_flight: Follows each batch into the optimizer step that uses it. Its `stopped` says whether training has
-            ended. Its `pool` matters only if a worker has several processes, and makes them agree on what the loop has
-            done with its batches.
+        in_flight: Follows each batch into the optimizer step that uses it. It is `stopped` once training has ended.
         meter: Measures the time spent loading.
         look_ahead: Whether steps accumulate gradients, and so must know which batch is an epoch's last.
         flush: Sends what this worker has yet to contribute, at the end of an epoch.
@@ -80,7 +79,7 @@ class EpochIterator:
         self.epoch = -1
         """The epoch of the latest training pass."""
         self.is_evaluating = False
-        """Whether the last pass was over the whole data."""
+        """Whether `len(loader)` is that of the whole data, as it is from an evaluation pass to the next training."""
         self.paces_schedulers = True
         """Whether per-batch schedulers advance by `len(loader)` in an epoch, however many batches this worker takes."""
 
@@ -142,6 +141,17 @@ class EpochIterator:
         """Whether this worker has neither resumed from a checkpoint nor entered a run in progress."""
         return self._replay.position is None
 
+    def _has_trained_in_pass(self) -> bool:
+        """Return whether an optimizer step has used a batch of the latest training pass, or the next step will."""
+        return self._in_flight.is_training_pass
+
+    def _agree_within_worker(self, place: str) -> None:
+        """If this worker has several processes, make them agree on what the loop has done with its batches.
+
+        All of them must be at this `place` in the script. For a worker that is one process, this does nothing.
+        """
+        self._in_flight.pool(place)
+
     # Passes -----------------------------------------------------------------------------------------------------------
 
     @runs_script
@@ -155,7 +165,8 @@ class EpochIterator:
                 yield batch
         finally:
             self._in_flight.is_evaluating = False
-            # `len(loader)` stays the whole length, for the script to divide by, unless a training pass continues.
+            # The flag outlasts the loop, because scripts then compute `total_loss / len(loader)`. Only an evaluation
+            # inside a training pass clears it here, as that pass goes on.
             self.is_evaluating = self._current_pass is None
 
     def training_pass(self) -> Iterator[Any]:
@@ -183,13 +194,14 @@ class EpochIterator:
                             "two passes over the prepared loader are open at once",
                             "finish one before the other, or prepare a loader that yields both batches",
                         )
-                self._in_flight.pool("the end of the loader")
-                # A loop that draws several batches before it computes them may still hold some. The epoch then stays
-                # open until this worker has stepped.
+                self._agree_within_worker("the end of the loader")
+                # A loop that draws several batches before it computes them may still hold some, and waiting would give
+                # those up. `_leave` ends the epoch for this worker instead. The dispatcher ends it for the others
+                # once the coming step has used these batches.
                 if self._in_flight.has_batches_left_to_compute:
                     return
                 self._wait_for_epoch_end()
-            if was_read and not self._in_flight.is_training_pass and not self._in_flight.stopped:
+            if was_read and not self._has_trained_in_pass() and not self._in_flight.stopped:
                 self._warn_partial_evaluation()
         finally:
             if self._current_pass is this_pass:  # Otherwise a later pass has already cleaned up after this one.
@@ -215,33 +227,49 @@ class EpochIterator:
         """Clean up after the previous pass, and determine this pass's epoch. A replayed epoch is over at once."""
         if self._in_flight.stopped:
             raise Stopped
-        self._in_flight.pool("the start of an epoch")
+        self._agree_within_worker("the start of an epoch")
         if self._current_pass is not None:  # The script still holds the iterator of the previous pass.
             self._leave()
         self._warn_unstepped_tail()
 
         # If the previous pass was a peek, the epoch stays the same, and this worker gets those batches again.
-        is_new_epoch = self._is_epoch_over or self._in_flight.is_training_pass
+        is_new_epoch = self._is_epoch_over or self._has_trained_in_pass()
         self._consecutive_peeks = 0 if is_new_epoch else self._consecutive_peeks + 1
         unused_grants = self._in_flight.grants.release()
         self._give_back(unused_grants, skip=is_new_epoch or self._consecutive_peeks > MAX_PEEKS)
-        self._in_flight.begin_pass()
-        if is_new_epoch:
-            self.epoch += 1
-        self.is_evaluating = False
-        self._entry.before_pass(self.epoch)
-        self._is_epoch_over = self._is_completed(self.epoch)
-        self._reader.begin_pass(self.epoch)
 
+        self._start_pass_at(self.epoch + 1 if is_new_epoch else self.epoch)
+        self._record_initial_state()
+        if self._is_epoch_over:
+            self._skip_replayed_epoch()
+        elif is_new_epoch and self.epoch == 0:
+            # A state that cannot be saved should fail now, and not at the first checkpoint.
+            self._state.checkpointer.check_serializable()
+
+    def _start_pass_at(self, epoch: int) -> None:
+        """Stand before the first batch of `epoch`, and find out whether a replay must skip it."""
+        self._in_flight.begin_pass()  # From here on, `_has_trained_in_pass` is about the new pass.
+        self.epoch = epoch
+        self.is_evaluating = False
+        # The run may have gone on during a replay, so its position is updated before it is compared with `epoch`.
+        self._entry.before_pass(epoch)
+        self._is_epoch_over = self._is_completed(epoch)
+        self._reader.begin_pass(epoch)  # This sets `read`, its count of the pass's batches, to 0.
+
+    def _record_initial_state(self) -> None:
+        """Note the first values of the script's variables, because checkpoints save only those that the loop changes.
+
+        A peek before training has noted them too early. The code since then was still setup, so they are noted anew.
+        """
         follows_early_peek = self._consecutive_peeks > 0 and self.epoch == 0
         if follows_early_peek and self._has_started_with_run:
             self._state.forget_peek()
         self._state.begin_pass()
-        if self._is_epoch_over:
-            self.source.skip_epoch(self.epoch)
-            self._state.skip_epoch()
-        elif is_new_epoch and self.epoch == 0:
-            self._state.checkpointer.check_serializable()
+
+    def _skip_replayed_epoch(self) -> None:
+        """Prepare for a pass without batches."""
+        self.source.skip_epoch(self.epoch)  # The source may still shuffle, as later epochs depend on its random state.
+        self._state.skip_epoch()  # PyTorch must not warn that the script steps its schedulers but not its optimizers.
 
     def _is_completed(self, epoch: int) -> bool:
         """Return whether the script is replaying, and the run is already past this epoch."""
@@ -278,7 +306,7 @@ class EpochIterator:
         self._client.return_batches(self.source.pop_unread_grants())
         self._in_flight.leave_pass()
         # A `break` after some training ends the epoch for this worker. A peek leaves it open.
-        if not self._is_epoch_over and self._in_flight.is_training_pass:
+        if not self._is_epoch_over and self._has_trained_in_pass():
             self._is_epoch_over = True
             self._client.send(m.LeaveEpoch(self.epoch))
 
@@ -335,7 +363,7 @@ class EpochIterator:
 
     def _after_batch(self) -> None:
         """Record that the loop has run its body, and asks for another batch."""
-        self._collectives.after_batch(lambda: self._in_flight.is_training_pass)
+        self._collectives.after_batch(self._has_trained_in_pass)
         self._replay.after_batch()
         self._in_flight.after_batch()
         self._client.raise_if_interrupted()
