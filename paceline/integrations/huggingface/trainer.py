@@ -4,15 +4,23 @@ A script calls `distributed(Trainer)`, or `paceline run` does so for it. Trainer
 worker. `Lockstep` connects the workers, and keeps those loops at the same step. Several machines may form one worker:
 all of them then read the same batches, and `Lockstep.loop` shares the work on them. In each step, Trainer calls:
 
-1. `get_batch_samples` reads the step's batches, its *window*, from this worker's `ShardedLoader`.
-2. `training_step` runs once for each batch. If machines take turns, one of them computes it, and the others skip it.
+1. `get_batch_samples` reads a *window*, the batches whose gradients are accumulated, from this worker's
+   `ShardedLoader`. A step has one window, with a rare exception that `_equalize_weights_if_needed` describes.
+2. `training_step` runs the forward and backward pass of each batch.
 3. Inside it, `TrainerAccelerator.backward` calls `_weigh`. The workers' gradients are averaged with weights, such as
    their numbers of tokens, so that the step equals that of one process. A *filler*, which is a copied batch for a
    worker that has no examples left, gets the weight 0.
 
-`optimizer.step()` then exchanges the gradients, and `trainer_callback.py` ends the step. The other `trainer_*.py`
-modules cover the arguments, files, resuming, devices, losses and evaluation. TRL is Hugging Face's library of Trainer
-subclasses. In a *federation*, each client runs the script anew in every round of federated learning.
+`optimizer.step()` then exchanges the gradients, and `trainer_callback.py` ends the step.
+
+Machines that *take turns* give each batch to one of them. What the others do with that batch depends on the script:
+
+- They skip all of `training_step`, if that is known to leave nothing behind but gradients. See `_offer_batch`.
+- Otherwise they run `training_step`, and skip only the computation of the loss or the model's call inside it. Their
+  loss is then a *placeholder*: a tensor whose value arrives later from the computing machine. See `compute_loss`.
+
+The other `trainer_*.py` modules cover the arguments, files, resuming, devices, losses and evaluation. TRL is Hugging
+Face's library of Trainer subclasses. In a *federation*, each client runs the script anew in every round.
 """
 
 from __future__ import annotations
@@ -147,12 +155,12 @@ class DistributedTrainer(TrainerResume):
         self._window_tokens: float | None = None
         """The window's tokens, if its loss is a mean over them."""
         self._is_level = False
-        """Whether all workers give this window the same weight. See `trainer_tokens.needs_equal_weights`."""
+        """Whether this window may be one of two in its step, so that all workers give it the same weight."""
         self._window_scale = 1.0
         """The factor for this worker's losses that makes up for such a weight."""
         self._ops_per_element: int | None = None
         self._mode: TrainingMode | None = None
-        """Saves the time of Trainer's `model.train()` in each pass, while machines take turns."""
+        """Saves the time of Trainer's `model.train()` for each batch, while machines take turns."""
         self._read_ahead: ReadAheadLoader | None = None
         """The loader of the running evaluation, if machines share its batches."""
         self._losses = LossHistory(self._lockstep)
@@ -277,7 +285,15 @@ class DistributedTrainer(TrainerResume):
         return bool(self.compute_loss_func) or is_overridden_by_subclass or is_overridden_by_base
 
     def _equalize_weights_if_needed(self, is_short: bool) -> None:
-        """In the rare step that has two windows, give all workers the same weight, and scale their losses instead."""
+        """In the rare step that has two windows, give all workers the same weight, and scale their losses instead.
+
+        If a stream ends in a short window, older versions of Transformers do not step. They add its gradient to that
+        of the next epoch's first window. Each window is a mean over its own tokens, so no single weight for a worker
+        fits both. Workers with 30 and 10 tokens therefore both get the weight 20, and the loss factors 1.5 and 0.5.
+
+        Args:
+            is_short: Whether this window has fewer batches than Trainer has asked for.
+        """
         has_unstepped_batches = self._losses.is_in_step
         self._is_level = trainer_tokens.needs_equal_weights(
             self._lockstep, is_short=is_short, follows_window=has_unstepped_batches
@@ -298,10 +314,10 @@ class DistributedTrainer(TrainerResume):
     def _weigh(self, loss: Tensor) -> float:
         """Add the current batch to this worker's weight and to the logged loss. Return the factor for its loss."""
         tokens = self._window_tokens if trainer_tokens.is_count_used() else None  # With None, `weigh` counts itself.
-        # For a loss without a token count, `weigh` equalizes the weights itself if the step has several batches. A step
-        # of two windows has at least two, even if Trainer counts only one in this window.
-        fewest_batches = 2 if self._is_level else 1
-        accumulation = max(self.current_gradient_accumulation_steps, fewest_batches)
+        # `weigh` must know if the step has several batches, because it then equalizes a loss without a token count in
+        # the same way. Trainer counts only this window's batches, which may be one, but two windows have at least two.
+        fewest_in_step = 2 if self._is_level else 1
+        accumulation = max(self.current_gradient_accumulation_steps, fewest_in_step)
         factor, weight = self._lockstep.weigh(loss, accumulation, window_tokens=tokens, window_scale=self._window_scale)
         self._losses.add(loss.detach() * factor if factor else 0.0, weight)
         return factor
@@ -319,8 +335,8 @@ class DistributedTrainer(TrainerResume):
                 loss = self._compute_own_turn(turn, model, compute)
             else:
                 loss = self._skip_turn(turn)
-        # Where all machines run Trainer's code, one of them may still compute the model's call alone. The others get a
-        # placeholder, and reading that waits. Trainer would read it only for a total that `log` replaces.
+        # Reading a placeholder waits for the machine that computes it. Trainer would read it only for a total that
+        # `log` replaces, so a zero serves as well.
         is_placeholder = getattr(loss, "is_pending", False)
         may_subclass_read_loss = type(self).training_step is not DistributedTrainer.training_step
         if is_placeholder and not may_subclass_read_loss:
@@ -337,8 +353,8 @@ class DistributedTrainer(TrainerResume):
         # `training_step` calls `train()` on an optimizer with modes, which changes the weights on every machine.
         if not self._may_skip_batches or _has_modes(self.optimizer):
             return None
-        # The machines stop skipping if the model has changed. The mode that an evaluation has left must not count as a
-        # change, and `training_step` would undo it anyway.
+        # Once in each step, `take_pass` compares the model's attributes with a snapshot, and refuses turns if they
+        # differ. The eval mode that an evaluation has left is no such change, as `training_step` would undo it anyway.
         if not model.training:
             model.train()
         turn = self._lockstep.loop.take_pass(inputs)
@@ -348,7 +364,7 @@ class DistributedTrainer(TrainerResume):
 
     def _compute_own_turn(self, turn: Any, model: Any, compute: Callable[[], Any]) -> Any:
         """Compute a batch for all machines, and send them its loss."""
-        # Trainer calls `model.train()` in each pass, which walks all modules, so that call is left out. One process
+        # Trainer calls `model.train()` for each batch, which walks all modules, so that call is left out. One process
         # would make it, so its time, `call_s`, still counts in the estimate of one process's speed.
         if self._mode is None:
             self._mode = TrainingMode(model)
@@ -369,7 +385,10 @@ class DistributedTrainer(TrainerResume):
         return loss
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Let one machine compute a training loss alone, even for a batch that `training_step` runs on all of them."""
+        """Return Trainer's loss. For a batch without a turn, one machine may still compute it alone.
+
+        All machines then get here. If they take turns, only one calls `loss_of`, and the others get a placeholder.
+        """
         inherited = super().compute_loss
         may_return_outputs = bool(args or kwargs.get("return_outputs"))  # `args[0]` would be `return_outputs`.
         if may_return_outputs or not self._has_library_loss or not torch.is_grad_enabled():
@@ -393,7 +412,7 @@ class DistributedTrainer(TrainerResume):
         main_input = inputs.get(name) if isinstance(inputs, Mapping) else None
         if not isinstance(main_input, Tensor) or main_input.numel() == 0:
             return inherited(inputs)
-        # Trainer counts the model's parameters in each call, and every machine would do that for all passes. Its
+        # Trainer counts the model's parameters in each call, and every machine would do that for all batches. Its
         # estimate is proportional to the main input's elements, so one call suffices.
         if self._ops_per_element is None:
             self._ops_per_element = inherited(inputs) // main_input.numel()
@@ -433,8 +452,8 @@ class DistributedTrainer(TrainerResume):
         finally:
             self._read_ahead = None
         self._deferred.flush("eval")
-        # The loader sets this flag if every worker has read all batches, so that a gather counts their equal results
-        # once. Trainer has made its gathers, and the script's later ones must count every worker again.
+        # If every worker has evaluated all batches, `EvaluationLoader` has set this flag, and gathers count the equal
+        # results only once. That was right for Trainer's gathers above, but the script's own must count every worker.
         self._lockstep.has_read_in_full = False
         if self.is_in_train:
             # Sampling and hardware can change a metric, and early stopping must decide alike on all workers.
