@@ -13,6 +13,15 @@ Parameters can move to other ranks during a run, as when a pipeline rebalances i
 
 `SplitExchange` in `worker.py` creates one `RankShards` in `prepare()`. In each `optimizer.step()`, every rank calls
 `refresh`, `check_identity` and `first_nonfinite`, and then `step` inside `with_gradients`.
+
+`shard.parameter` and the plain tensor share their values, but not their version counters, by which PyTorch notices
+in-place writes. A write through one of them is therefore reported to the other:
+
+- A step writes to the plain tensor. `mark_written` raises the version of `shard.parameter`, so that autograd notices.
+- The script may edit a weight, as with `p.data.clamp_(-1, 1)`. `refresh` raises the version of the plain tensor. By
+  that, `replica` finds the edits that must be sent on to the copies of the model outside this rank.
+
+The script's edits are found by *stamps*. A parameter's stamp is a tuple of its address and all of its write counters.
 """
 
 from __future__ import annotations
@@ -92,15 +101,17 @@ class RankShards:
         self._buffer_owners = [parent_module(self._module, buffer.name) for buffer in split.buffers]
 
         self._aliases = [self._new_alias(shard.parameter) for shard in split.shards]
-        """For each parameter, an object that counts the script's writes through `.data`."""
+        """For each parameter, the counters of the script's writes through `.data`. See `_new_alias`."""
         self._stamps = self._read_stamps(range(len(self.parameters)))
-        """Each parameter's address and write counters as last seen. Others mean that the script has written to it."""
+        """Each parameter's stamp as last seen. If its current stamp differs, the script has written to it."""
         self._flags: list[tuple[torch.dtype, bool]] = []
         """Each parameter's dtype and `requires_grad` at the last `refresh`."""
         self._is_identity_checked = False
+        """Whether `check_identity` has passed since the plain tensors last got other flags or other memory."""
         self._follow_script()
         self._build_replica()
-        if split.shared is not None:  # The ranks are machines or a pipeline, between which parameters can move.
+        # Only machines and pipelines have a `shared` model. Its `moves` hands parameters from one rank to another.
+        if split.shared is not None:
             split.shared.moves.on_released = self._free_departing
 
     def _take_over_state(self) -> None:
@@ -134,8 +145,11 @@ class RankShards:
         return has_moved
 
     def check_identity(self) -> None:
-        """Raise ModelError if the last `refresh` has found a parameter unfrozen, moved to another device or resized."""
-        # The script cannot reach the replica's modules, so the result changes only if `refresh` has changed them.
+        """Raise ModelError if the parameters are not the same kind of tensors as in `prepare()`.
+
+        That is so if the last `refresh` has found one unfrozen, moved to another device or resized.
+        """
+        # `replica` checks the plain tensors. The script cannot reach those, so an earlier result usually still holds.
         if not self._is_identity_checked:
             self.replica.check_identity()
             self._is_identity_checked = True
@@ -164,7 +178,10 @@ class RankShards:
             own_buffers(parent)[attribute] = self._local(buffer)
 
     def _follow_flags(self) -> None:
-        """Copy each parameter's `requires_grad`. Raises ModelError if one has another dtype."""
+        """Copy each parameter's `requires_grad`. Raises ModelError if one has another dtype.
+
+        That is only a last guard: `model.half()` raises in the call itself, in `parallel/whole/model.py`.
+        """
         with DisableTorchFunctionSubclass():  # A quantized weight would run Python for each attribute.
             flags = list(map(_flags_of, self.split.shards))
         if flags == self._flags:
@@ -178,19 +195,22 @@ class RankShards:
         self._flags = flags
 
     def _follow_writes(self) -> None:
-        """Mark the parameters that the script has written to, and follow those that have new memory."""
+        """Raise the version of each plain tensor whose parameter the script has written to."""
         for index, stamp in enumerate(self._read_stamps(range(len(self.parameters)))):
             if stamp == self._stamps[index]:
                 continue
             has_new_address = stamp[:1] != self._stamps[index][:1]  # A slice, because a stamp may be empty.
             if has_new_address:
-                shard = self.split.shards[index]
-                self.parameters[index].data = self._local(shard)
-                self._aliases[index] = self._new_alias(shard.parameter)
-                self._is_identity_checked = False
-            # `replica` finds edits by the plain tensor's version counter, which the script's write has not raised.
+                self._follow_new_memory(index)
             torch.autograd.graph.increment_version(self.parameters[index])
-            self._stamps[index] = self._read_stamps([index])[0]
+            self._stamps[index] = self._read_stamps([index])[0]  # It is read again, because a new alias changes it.
+
+    def _follow_new_memory(self, index: int) -> None:
+        """Point a plain tensor and its alias at the parameter's memory, as after its arrival from another rank."""
+        shard = self.split.shards[index]
+        self.parameters[index].data = self._local(shard)
+        self._aliases[index] = self._new_alias(shard.parameter)
+        self._is_identity_checked = False
 
     def _build_replica(self) -> None:
         """Record where the tensors are, and describe this rank's elements as a model with the local shapes."""
@@ -210,9 +230,14 @@ class RankShards:
 
     @staticmethod
     def _new_alias(parameter: Tensor) -> dirty_tracking.Alias:
-        """Return a new alias, which counts the writes through `parameter.data` that `_version` misses.
+        """Return a new *alias*, which counts the writes through `parameter.data` that the parameter's version misses.
 
-        The caller must keep it, because the registry holds it only weakly.
+        paceline patches `.data` to look the alias up in `dirty_tracking.aliases`. The caller must keep the alias,
+        because that dictionary holds it only weakly. Each kind of write then raises one counter:
+
+            p.mul_(2)         the version of `p`
+            p.data.mul_(2)    the version of `alias.values`, the tensor of which the patched `.data` returns views
+            p.data = other    `alias.writes`
         """
         alias = dirty_tracking.Alias(parameter)
         dirty_tracking.aliases[id(parameter)] = alias
@@ -227,7 +252,7 @@ class RankShards:
                 if shards[index].regions[self.mesh.rank] is None:
                     stamps.append(())
                     continue
-                # A DTensor, its local tensor and its `.data` each count their own writes.
+                # A DTensor and its local tensor each have a version of their own.
                 whole = shards[index].parameter
                 local = whole if type(whole) is nn.Parameter else to_local(whole)
                 alias = self._aliases[index]
@@ -236,10 +261,14 @@ class RankShards:
         return stamps
 
     def write_stamps(self) -> list[dirty_tracking.WriteStamp]:
-        """Return values that change whenever a parameter is written to, also through a NumPy view."""
+        """Return the current stamps. `stage_files.py` compares them to see that no weight changed during a save.
+
+        Unlike `refresh`, this also looks for writes through a NumPy view, which raise no counter by themselves.
+        """
         for alias in self._aliases:
-            if alias.exposed_hash is not None:  # A NumPy view raises no counter, so the values are hashed.
-                alias.check_exposed()
+            has_numpy_view = alias.exposed_hash is not None
+            if has_numpy_view:
+                alias.check_exposed()  # This hashes the values, and raises `alias.writes` if they have changed.
         return self._read_stamps(range(len(self.parameters)))
 
     def mark_written(self, indices: Sequence[int]) -> None:
@@ -270,9 +299,9 @@ class RankShards:
     def state_placement(self, index: int, shard: TensorShard) -> TensorShard:
         """Return which ranks hold the state of a parameter that is placed like `shard`."""
         custom = self._custom_of(index)
-        if custom is None or custom.coupling is None:
+        if custom is None or custom.coupling is None:  # Each tensor is updated by itself, and its state stays with it.
             return shard
-        # This optimizer's update of one tensor depends on others, so every rank holds all of its state.
+        # With a `coupling`, the update of one tensor may depend on others, so every rank holds all of the state.
         regions = (Region.whole(shard.shape),) * self.mesh.size
         return TensorShard(name=shard.name, shape=shard.shape, dtype=shard.dtype, regions=regions, mesh=self.mesh)
 
