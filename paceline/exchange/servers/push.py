@@ -40,9 +40,6 @@ from paceline.model.tensor_bytes import as_bytes, bytes_to_read, dtype_of, from_
 from paceline.model.tensor_bytes import on_gradient as register_gradient_hook
 from paceline.protocol import messages as m
 
-MAX_RESENT_STEPS = 2
-"""Early sending stops in a phase after this many consecutive steps had to resend gradients."""
-
 Phase = tuple[int, int]
 """A place in the training loop: the optimizer whose parameters get gradients, and the optimizer that stepped last.
 
@@ -50,6 +47,9 @@ With one optimizer, the only phase is (0, 0). In a GAN with critic 0 and generat
 Those of phase (0, 1) come from its own loss, and are worth sending early. Those of phase (0, 0) come from the
 generator's loss. The script zeroes them, so sending them is wasted.
 """
+
+MAX_RESENT_STEPS = 2
+"""Early sending stops in a phase after this many consecutive steps had to resend gradients."""
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class SentChunk:
     Attributes:
         total: The sum of its gradient's elements.
         residuals: The residuals to keep if this gradient is used.
-        attempt: How often the chunk was sent before in this step. At the server, a higher attempt replaces a lower one.
+        attempt: 0 for the chunk's first push in this step, and higher for a resend. The server keeps the highest.
         watched: Each slice's `.grad` with the values that were sent, to detect changes. It is empty unless the chunk
             was sent early with all its slices.
         nbytes: The size of its payload, which is 0 in shared memory.
@@ -88,7 +88,7 @@ class Pusher:
         shared: The indices of those servers, which are also the indices of their shards.
         early: Whether to send chunks during the backward pass.
         codec: The compression of the chunks that travel over a socket.
-        frozen: Holds the module buffers as the servers last sent them, so that unchanged ones are not sent back.
+        received_buffers: Knows the module buffers as the servers last sent them. Unchanged ones are not sent back.
     """
 
     def __init__(
@@ -100,16 +100,17 @@ class Pusher:
         shared: set[int],
         early: bool,
         codec: ChunkCodec,
-        frozen: FrozenTensors,
+        received_buffers: FrozenTensors,
     ) -> None:
         self._replica = replica
         self._client = client
-        self._received_buffers = frozen
+        self._received_buffers = received_buffers
         self._steps = steps
         self._shared = shared
         self._sends_early = early
         self.is_paused = False
-        """While set, no chunk is sent early. The owner sets it while `preset = "auto"` may change what is pushed."""
+        """While set, no chunk is sent early. The owner sets it if the run may be about to switch from pushing gradients
+        to pushing weight changes, because the servers would mistake an early gradient for such a change."""
         self.codec = codec
         """Encodes the next chunks. It may be replaced at any time, and the residuals then carry over."""
 
@@ -209,7 +210,9 @@ class Pusher:
 
     def _has_changed(self, chunk: Chunk, sent: SentChunk) -> bool:
         """Return whether a chunk that was sent early must be sent again."""
-        if not sent.watched:  # Some slices had no gradient, so nothing was kept to compare.
+        # `on_gradient` counts hook calls, so two backward passes through one parameter can make a chunk look complete
+        # although another slice has no gradient. Nothing was kept to compare then.
+        if not sent.watched:
             return True
         current = (self._replica.gradient(span.tensor) for span in chunk.slices)
         return any(map(SentGradient.is_changed, sent.watched, current))

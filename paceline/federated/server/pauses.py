@@ -82,11 +82,12 @@ class VoidRounds:
     Another attempt is *futile* if it would do no better, as when a needed site keeps failing. A run has one of three
     modes, which `_mode` derives from the settings. A void round that is not skipped is attempted again.
 
-    | Mode        | It skips a void round                      | It pauses                             |
-    |-------------|--------------------------------------------|---------------------------------------|
-    | always_skip | always.                                    | never.                                |
-    | strict      | if the round has spent the sites' budgets. | once another attempt is futile.       |
-    | lenient     | once that is futile; with privacy at once. | if sites keep wasting privacy budget. |
+    - "always_skip" skips every void round, and does not pause here.
+    - "strict" skips a round that has spent the sites' budgets. It pauses once another attempt is futile.
+    - "lenient" skips a round once another attempt is futile, or only offline sites could help. With differential
+      privacy, it skips at once. It pauses if sites keep wasting privacy budget.
+
+    In every mode, `server.py` may still pause after the last round, as when failing sites have left no update at all.
 
     Args:
         context: The server's settings and its state.
@@ -148,7 +149,8 @@ class VoidRounds:
             return "always_skip"
         if on_void == "pause":
             return "strict"
-        # This is the default, "auto". A run `is_checked` if the server tries the sites' scripts in dry runs.
+        # This is the default, "auto". A pause may stop a correct program, so a run must opt in to strictness. It does
+        # so by setting its own limit, or by having the server check the sites' scripts in dry runs (`is_checked`).
         has_own_limit = self._settings.max_attempts != DEFAULT_MAX_ATTEMPTS
         return "strict" if self._context.is_checked or has_own_limit else "lenient"
 
@@ -159,9 +161,10 @@ class VoidRounds:
 
     def _judge_leniently(self, attempt: Attempt, is_private: bool) -> Verdict:
         is_futile = self.streak.futility(attempt) is not None
-        # An attempt is not futile while an offline site may come back, but a lenient run does not wait for that.
-        could_only_offline_sites_help = self.streak.have_connected_sites_answered(attempt)
-        is_skipped = is_private or is_futile or could_only_offline_sites_help
+        # If all connected sites have answered, only an offline one could help. Another attempt is not futile while
+        # that site may come back, but a lenient run does not wait for it.
+        have_all_answered = self.streak.have_connected_sites_answered(attempt)
+        is_skipped = is_private or is_futile or have_all_answered
 
         if attempt.is_wasted and self._is_fault_of_sites(attempt.closed):
             self._faults_of_sites += 1
@@ -187,7 +190,8 @@ class VoidRounds:
             case Futility.TOO_MUCH_WASTE:
                 return self._explain_waste(attempt, streak.wasted)
             case Futility.TOO_MANY_ATTEMPTS:
-                what = f"{attempt.problem}. {streak.draws} attempts have failed"
+                attempts = streak.draws  # Each attempt draws one sample of sites.
+                what = f"{attempt.problem}. {attempts} attempts have failed"
                 return because_of(what, f"{self._fix}; max_attempts allows more", streak.causes)
 
     def _explain_waste(self, attempt: Attempt, count: int) -> Pause:

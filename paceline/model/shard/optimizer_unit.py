@@ -5,13 +5,18 @@ by its *position* in the chunk. An `OptimizerUnit` makes `nn.Parameter`s of that
 
 - *Whole.* An *elementwise* optimizer, such as SGD or Adam, treats each element alone. It has one unit for each chunk,
   and the whole chunk is one flat parameter, so that many small tensors share a kernel call.
-- *Split.* Once a step lacks the gradient of some slice, a whole chunk is split for good. PyTorch skips a parameter
-  without a gradient, so each slice then needs its own step count. It gets its own parameter, memory and optimizer.
+- *Split.* Once a step lacks the gradient of some slice, a whole chunk is split into its slices for good. PyTorch skips
+  a parameter without a gradient, and its step count then falls behind. Each slice therefore gets its own parameter,
+  memory and optimizer, and is stepped or skipped alone.
 - *By tensor.* Any other optimizer needs the real tensors. One unit covers all of its chunks on the server, and each
   slice is a parameter with its original shape.
 
-For example, a chunk with a 4x5 weight and a bias of 4 has 24 floats. As a whole, it is one parameter, padded to 32.
-Split, it is two, padded to 32 and 16. By tensor, it is two with the shapes (4, 5) and (4,).
+"Whole" and "split" describe only a chunk here, and have nothing to do with models that are split over ranks.
+
+Fused kernels round a partly filled vector register differently. Whole and split parameters are therefore padded with
+zeros to a multiple of 64 bytes, or 16 floats, so that splitting changes no bit of the results. For example, a chunk
+with a 4x5 weight and a bias of 4 has 24 floats. As a whole, it is one parameter, padded to 32. Split, it is two, padded
+to 32 and 16. By tensor, it is two with the shapes (4, 5) and (4,).
 
 `ShardStore` calls `step` in every update. `state` and `set_state` serve checkpoints and scripts that use the state.
 """
@@ -74,9 +79,6 @@ class StatePin:
 
 class OptimizerUnit:
     """Steps the user's optimizer over `chunks`.
-
-    Fused kernels round a partly filled vector register differently. Whole and split parameters are therefore padded
-    with zeros to a multiple of 64 bytes, so that splitting changes no bit of the results.
 
     Args:
         spec: Describes the model's tensors and the user's optimizers.
@@ -246,7 +248,7 @@ class OptimizerUnit:
         if not self._is_split:
             return
         for view in self._views_of(chunk):
-            values = self._memory.flats[chunk.index][view.start : view.stop]
+            values = self._memory.flats[chunk.index][view.start : view.stop]  # A flat is a block without its padding.
             view.parameter.detach()[: values.numel()].copy_(values)
 
     # Optimizer state --------------------------------------------------------------------------------------------------

@@ -5,8 +5,7 @@ The dispatcher is a state machine in the coordinator, the process that directs a
 
 1. A worker's loader sends `RequestBatch`, and gets `Assigned`. The batch is now *in flight*, under an id, its *grant*.
 2. The worker computes a gradient, and the coordinator reports what became of it with `Settle`. The batch was used in an
-   update, skipped (not trained on, or its gradient was not finite), or returned for reassignment (its worker failed or
-   only peeked at it, or its gradient was discarded).
+   update, skipped, or put back to be assigned again.
 
 A worker that finds no batch *stalls* until one is returned or the epoch ends, and updates do not wait for it meanwhile.
 
@@ -69,10 +68,11 @@ class Settle:
     """The outcome of in-flight batches.
 
     - "used": An update has used their gradient.
-    - "deferred": The next update will use it, even if their worker fails. They stay in flight until then.
-    - "skipped": They count as done, without an update.
-    - "returned": They go back to the pool.
-    - "kept": They are reserved for the same worker again.
+    - "deferred": Their gradient came too late for its update, and the next one will use it, even if their worker fails.
+      They stay in flight until then.
+    - "skipped": The script did not train on them, or their gradient was not finite. They count as done.
+    - "returned": Their gradient was discarded, so they go back to the pool.
+    - "kept": Their worker gave them back unused, as after `next(iter(loader))`. They are reserved for it again.
     """
 
     worker: int
@@ -408,9 +408,10 @@ def _distribute(state: BatchDispatcher, ranges: list[Range]) -> None:
 def _is_epoch_complete(state: BatchDispatcher) -> bool:
     """Return whether all data is used or every worker broke out. Without workers, remaining data keeps it open.
 
-    The workers of the last batches must also have asked for more, so that none is `busy`. Until they ask, their scripts
-    may still clamp weights or step another optimizer on the same batch. Skipped batches count too, because a step after
-    the loop may use their gradients, and must not begin without one of the workers.
+    No worker may be `busy` either. After a step has used a worker's last batch, its script may still clamp weights or
+    step another optimizer on that batch. Only stalling or breaking out shows that it has finished. The same holds for
+    a skipped batch: the script may still use its gradient in an `optimizer.step()` below its `for` loop, and that
+    update must not begin without this worker.
     """
     are_all_stalled = bool(state.workers) and state.workers.keys() <= state.stalled.keys()
     have_all_broken_out = are_all_stalled and all(epoch > state.epoch for epoch in state.stalled.values())
@@ -452,7 +453,8 @@ def _maybe_end_epoch(state: BatchDispatcher) -> list[Action]:
 def position(state: BatchDispatcher) -> DataPosition:
     """Return the state to checkpoint. In-flight batches count as unused, and stay with their worker if it is alive."""
     queues = state.queues
-    # An awaited worker gets an entry in `own` but has none in `batches`, by which a resumed run recognizes it.
+    # In the result, `own` has each worker's unused ranges, and `batches` has its batch size. An awaited worker appears
+    # only in `own`, by which a resumed run recognizes it.
     held: dict[int, list[Range]] = {worker: [] for worker in (*queues.reserved, *sorted(state.awaited))}
     orphaned: list[Range] = []
     for _, batch in sorted(state.in_flight.items()):

@@ -6,8 +6,9 @@ its relatives to a *clipper*, which `preparation.py` creates. The script makes t
 of shards, and holds all, some or none of the elements of each. A *worker* is one model replica with all of its ranks.
 
 With several workers, the limit must apply to their average gradient, which exists only in `optimizer.step()`.
-`SplitClipper` therefore measures the norm, and usually only records the limit for that step. It changes `.grad` at once
-only if there is no average to wait for, as after `worker.average_gradients()`. In a run of one worker, it serves only
+`SplitClipper` therefore measures the norm, and usually only records the limit for that step. If there is no average to
+wait for, as after `worker.average_gradients()`, it changes `.grad` at once. Its base class `Clipper` makes that choice,
+and calls `scale` or `clamp` in the second case. In a run of one worker, `SplitClipper` serves only
 `worker.clip_grad_norm_` and `worker.clip_grad_value_`, and PyTorch's functions use `immediate_clipping.py`.
 """
 
@@ -79,7 +80,7 @@ class SplitClipper(Clipper):
 
     @using_shards()
     def watch(self, model: nn.Module, is_independent: bool) -> None:
-        """Learn the parameters' names.
+        """Learn the parameters' names, and whether each worker steps on its own gradient (`is_independent`).
 
         The model usually lists stand-ins that act as whole tensors. `using_shards` makes it list the real parameters.
         """
@@ -141,13 +142,15 @@ class SplitClipper(Clipper):
 
     def _make_joint(self, windows: Sequence[Window], untrained: Mapping[str, Tensor]) -> JointClip:
         """Return the record of a call whose norm spans several optimizers, or parameters that no optimizer trains."""
-        if self._is_averaged:  # `_l2_norm` measures one worker's gradients, and not the average.
+        # The limit must apply to the norm of the workers' average, but `_l2_norm` can measure only this worker's.
+        if self._is_averaged:
             span = f"{next(iter(untrained))}, which no optimizer trains" if untrained else f"{len(windows)} optimizers"
             raise ModelError(
                 f"several split workers cannot clip by a norm that includes {span}",
                 "clip the parameters of each optimizer in a call of its own",
             )
-        measure = functools.partial(_l2_norm, self._split)  # The base class records limits for no other kind of norm.
+        # The base class raises ModelError instead of recording a limit on any norm but L2.
+        measure = functools.partial(_l2_norm, self._split)
         scale = functools.partial(_scale_parameters, self._split)
         return SplitJointClip(windows, untrained, measure, scale)
 

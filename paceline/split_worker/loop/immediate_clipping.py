@@ -2,11 +2,11 @@
 
 A split model's parameters are spread over the *ranks* of a worker, and a *shard* stands for one parameter. The base
 class in `clipping.py` measures one norm over all ranks, but leaves the clipping to `optimizer.step()`, where several
-workers average their gradients. One worker, as is usual with `machines`, has no average to wait for. `preparation.py`
-then has `ImmediateClipper` serve `clip_grad_norm_` and its relatives. All ranks must make each call.
+workers average their gradients. One worker has no average to wait for, so `preparation.py` has `ImmediateClipper` serve
+`clip_grad_norm_` and its relatives. All ranks must make each call.
 
-The ranks may be machines with slow links. These may also split only the work, and each hold all weights. A shortcut
-then saves the round trip for the norm.
+With the job's `machines` setting, the ranks are separate machines, whose links may be slow. Machines often divide only
+the computation, and each hold all weights and gradients. A shortcut then saves the round trip for the norm.
 """
 
 from __future__ import annotations
@@ -69,9 +69,8 @@ class ImmediateClipper(SplitClipper):
         """Clip without a round trip, if every machine holds all weights and the call covers all gradients.
 
         Each machine could then measure the norm alone. But devices may round it differently, and the replicas would
-        drift apart, so the last machine broadcasts its norm. Waiting for it costs rank 0 almost nothing. In the
-        `optimizer.step()` that follows, rank 0 needs a message from every machine anyway, and the last machine, which
-        waits for nobody here, sends that message right behind the norm.
+        drift apart, so the last machine broadcasts its norm. It waits for nobody, and the others wait only for this
+        message. They would soon wait for that machine anyway, as `optimizer.step()` needs a message from each one.
 
         Args:
             max_norm: The limit, or None to measure only.

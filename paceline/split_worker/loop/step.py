@@ -7,6 +7,9 @@ Every rank runs the whole script, so all of them call `SplitStepper.step` togeth
 2. makes the step of an unsplit worker, `Stepper.step`, in which the backend, called the *exchange*, applies them;
 3. lets the parts of the model that tune themselves act on the reports. All ranks have the same, so they decide alike.
 
+Before it applies the gradients, the exchange needs each rank's `Inspection`: a hash of its hyperparameters, and the
+name of any gradient that is not finite. That takes a second round trip, unless the inspection travels in the report.
+
 With the job's `machines` setting, the ranks are machines that may have slow links, so each round trip counts. They
 time their steps to choose a *way* of sharing the work, such as a pipeline, and the bits to which they round gradients.
 
@@ -47,7 +50,7 @@ class StepReport(msgspec.Struct, array_like=True):
     Attributes:
         inputs: The hash of the model's first input, or 0 if this step does not compare it.
         is_skipped: Whether a loss scaler has skipped the step.
-        inspection: A hash of the hyperparameters and the name of any non-finite gradient, if these are known already.
+        inspection: The rank's inspection, if its gradients are finished already.
         has_gradients: A byte for each parameter. It saves `model.zero_grad()` a round trip in a pipeline.
         weight_sample: Hashes of weights that several ranks hold, if they are due for a comparison.
         times: The times of this step, if the machines are reviewing their way.
@@ -120,7 +123,8 @@ class SplitStepper(Stepper):
 
     def _step_together(self, optimizer_index: int, skipped: bool) -> None:
         split = self.split
-        # An update needs each rank's `Inspection` of its final gradients. With a window, those exist only later.
+        # Machines save a round trip by inspecting first. That needs the final gradients, which inside
+        # `worker.accumulate()` exist only after `Stepper.step` has added the window's.
         can_inspect_first = self._job.machines > 1 and not self.is_in_accumulate
         if can_inspect_first:
             reports = self._finish_gradients_then_report(optimizer_index, skipped)
@@ -144,7 +148,10 @@ class SplitStepper(Stepper):
     # Before the update: reports and gradients -------------------------------------------------------------------------
 
     def _report_then_finish_gradients(self, optimizer_index: int, skipped: bool) -> list[StepReport]:
-        """Take the usual order. The exchange later gathers each rank's `Inspection` in a round trip of its own."""
+        """Check that all ranks have reached this step and agree, and only then finish the gradients together.
+
+        The exchange later gathers the inspections in a round trip of its own.
+        """
         reports = self._share_reports(optimizer_index, skipped, inspection=None)
         self._accept_reports(reports)
         self.split.finish_gradients()
@@ -217,13 +224,15 @@ class SplitStepper(Stepper):
         for name, gradient in (contribution.gradients or {}).items():
             parameter = window.parameters[name]
             parameter.grad = gradient.to(parameter.dtype)
-        # The exchange clips by the norm of this optimizer's gradients. `SplitJointClip` serves any wider norm.
+        # The exchange can clip only by the norm of this optimizer's gradients. If the script has clipped by a *joint*
+        # norm, which includes other gradients, the exchange gets no limit, and `SplitJointClip` applies it instead.
         return dataclasses.replace(contribution, gradients=None, max_norm=window.max_norm_unless_joint)
 
     # Rounding errors --------------------------------------------------------------------------------------------------
     # If a gradient of 0.26 is sent as 0.25, the error of 0.01 is *pending*. `on_applied` keeps it, to add it to the
-    # next gradient. `on_rejected` drops it, because an unused gradient must leave no trace. After either call, nothing
-    # is pending, so a second one has no effect.
+    # next gradient. `on_rejected` drops it, because an unused gradient must leave no trace. The first call decides.
+    # Two methods make these calls: only `_finish_step` sees the update's result, but it does not run for a micro-batch
+    # that only fills the window.
 
     def _finish_step(self, optimizer_index: int, weight: float, read_version: int, result: StepResult) -> None:
         """Within `Stepper.step`, drop the errors if the update has left the gradient out, as when it is not finite."""
@@ -233,7 +242,7 @@ class SplitStepper(Stepper):
         super()._finish_step(optimizer_index, weight, read_version, result)
 
     def _settle_rounding_errors(self, optimizer_index: int, is_skipped: bool) -> None:
-        """After `Stepper.step`, decide on the errors that are still pending, even if it has only filled the window."""
+        """After `Stepper.step`, decide on the errors that `_finish_step` has not dropped."""
         compression = self.split.compression
         if compression is None:
             return
