@@ -63,7 +63,9 @@ def deferred(shape: Sequence[int], dtype: torch.dtype, read: Callable[[], Tensor
     else:
         untouched = torch.empty(tuple(shape), dtype=dtype, device="cpu")
     tensor = untouched.as_subclass(DeferredTensor)
-    tensor._source, tensor._read, tensor._latest = name, read, lambda: None  # noqa: SLF001
+    tensor._source = name  # noqa: SLF001
+    tensor._read = read  # noqa: SLF001
+    tensor._latest = lambda: None  # noqa: SLF001
     return tensor
 
 

@@ -32,7 +32,10 @@ class AllReduceWorker(SimWorker):
     def next_incarnation(self) -> SimWorker:
         successor = super().next_incarnation()
         assert isinstance(successor, AllReduceWorker)
-        successor.group, successor._in_flight, successor._in_broadcast, successor._backlog = None, None, False, ()  # noqa: SLF001
+        successor.group = None
+        successor._in_flight = None  # noqa: SLF001
+        successor._in_broadcast = False  # noqa: SLF001
+        successor._backlog = ()  # noqa: SLF001
         return successor
 
     def receive(self, message: m.Message) -> list[Action]:

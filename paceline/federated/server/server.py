@@ -357,7 +357,8 @@ class Server:
 
     def _pause_at_end(self, closed: TrainingRound) -> Pause | None:
         """Return a pause if failures have kept all rounds, or the last ones, from using an update."""
-        state, causes = self.state, self._void.streak.causes | closed.missing
+        state = self.state
+        causes = self._void.streak.causes | closed.missing
         is_private = self._has_budgets or self.settings.noise_multiplier
         can_go_back = state.missed_since and self.settings.on_void != "skip" and not is_private
         if not state.accepted and causes:  # Noise alone is no result.

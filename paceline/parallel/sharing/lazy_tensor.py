@@ -343,7 +343,8 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
 
 def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTensor]) -> Any:
     """Record an operation such as `loss /= 8`, which rewrites all elements of its first operand."""
-    target, written = args[0], [each.is_write for each in schema_of(func).arguments]
+    target = args[0]
+    written = [each.is_write for each in schema_of(func).arguments]
     if target is not pending[0] or not written[0] or any(written[1:]):
         return NotImplemented
     is_whole = (target.shape, target.stride()) == (target.base.shape, target.base.stride())

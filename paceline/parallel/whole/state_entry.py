@@ -21,7 +21,9 @@ class _Copy:
     """A gathered copy of a parameter or buffer, and the digest that this rank's part of it had."""
 
     def __init__(self, shard: TensorShard, whole: Tensor) -> None:
-        self.shard, self.whole, self.version = shard, whole, version_of(whole)
+        self.shard = shard
+        self.whole = whole
+        self.version = version_of(whole)
         self._digest = self._current_digest()
 
     def write_back(self) -> None:

@@ -38,7 +38,9 @@ class Recorder:
 
     @runs_script
     def __call__(self, train: TrainFunction, worker: Worker) -> None:
-        self._worker, self._context, self._stepper = worker, worker._context, worker._stepper  # noqa: SLF001
+        self._worker = worker
+        self._context = worker._context  # noqa: SLF001
+        self._stepper = worker._stepper  # noqa: SLF001
         self._trace = Trace(self._folder, worker.rank)
         self._with_gradients &= worker.rank == 1
         vars(worker).update(prepare=self._prepare, all_gather=self._all_gather, apply_batch_size=self._apply_batch_size)
@@ -79,7 +81,8 @@ class Recorder:
         return values
 
     def _on_batch(self, batch: Any) -> None:
-        call, number = self._calls[-1], self._context.in_flight.history.pass_index
+        call = self._calls[-1]
+        number = self._context.in_flight.history.pass_index
         try:
             call.batches.append({"data": to_plain(batch), "pass": number, "random": rng_state.states()})
         except NotComparable as reason:
