@@ -254,7 +254,8 @@ def pruned_name(pruning_hook: Any) -> str:
 CONVERT_METHOD = "_apply"
 LISTING_METHOD = "_named_members"
 
-# These serve loops over all modules or tensors that must run in C.
+# These cost no Python call, so they serve the loops that visit all modules or tensors in every step.
+get_version = attrgetter("_version")
 get_modules = attrgetter("_modules")
 get_modules_and_parameters = attrgetter("_modules", "_parameters")
 get_module_hooks = attrgetter("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")

@@ -15,7 +15,7 @@ import xxhash
 from torch import Tensor, nn
 
 from paceline.model.tensor_bytes import as_bytes, same_bytes
-from paceline.torch_private import DisableTorchFunction, TensorBase, own_buffers, version_of, version_or_zero
+from paceline.torch_private import DisableTorchFunction, TensorBase, get_version, own_buffers, version_or_zero
 
 PLAIN_DATA: Any = vars(TensorBase)["data"]
 
@@ -140,11 +140,11 @@ class DirtyTracker:
         alias = self._aliases[index]
         if alias.exposed_hash is not None:
             alias.check_exposed()
-        return parameter.data_ptr(), version_of(parameter), version_of(alias.values), alias.writes
+        return parameter.data_ptr(), get_version(parameter), get_version(alias.values), alias.writes
 
     def _buffer_stamp(self, index: int) -> WriteStamp:
         buffer = self._buffers[index]()
-        return () if buffer is None else (id(buffer), version_of(buffer))
+        return () if buffer is None else (id(buffer), get_version(buffer))
 
 
 class BufferWrites:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from paceline.model.weighted_sums import sum_dtype
-from paceline.torch_private import foreach_norm, version_of
+from paceline.torch_private import foreach_norm, get_version
 
 
 @torch.no_grad()
@@ -47,7 +47,7 @@ class FiniteGradients:
     def remember(self, gradients: Sequence[Tensor]) -> None:
         """Record that these gradients are finite now."""
         with contextlib.suppress(RuntimeError):  # An inference tensor has no version counter.
-            self._proofs = {id(each): (weakref.ref(each), version_of(each)) for each in gradients}
+            self._proofs = {id(each): (weakref.ref(each), get_version(each)) for each in gradients}
 
     def check(self, gradients: Sequence[Tensor]) -> bool:
         """Return True if all are finite. False may also mean that a sum of finite elements has overflowed."""
@@ -56,7 +56,7 @@ class FiniteGradients:
         unproven = []
         for gradient in gradients:
             proof = proofs.get(id(gradient))
-            if proof is None or proof[0]() is not gradient or proof[1] != version_of(gradient):
+            if proof is None or proof[0]() is not gradient or proof[1] != get_version(gradient):
                 unproven.append(gradient)
         if unproven and unproven[0].is_cpu:  # A CPU has no foreach kernels, and sums faster than it takes norms.
             sums = [(each.to_dense() if each.is_sparse else each).sum(dtype=sum_dtype(each.dtype)) for each in unproven]

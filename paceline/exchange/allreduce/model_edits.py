@@ -20,7 +20,7 @@ from paceline.model.optimizers.rebuild import group_options
 from paceline.model.replica.cpu import Replica
 from paceline.model.tensor_bytes import Bytes
 from paceline.protocol.backends.model_edits import HISTORY_SIZE, LATE_EDIT_WARNING, MISSED_EDIT_WARNING
-from paceline.torch_private import version_of
+from paceline.torch_private import get_version
 
 Fingerprint = tuple[tuple[int, str, Any], ...]
 
@@ -179,5 +179,5 @@ def _fingerprint(optimizer: torch.optim.Optimizer) -> Fingerprint:
 
 def _mark(value: Any) -> Any:
     if isinstance(value, Tensor):
-        return id(value), version_of(value), value.data_ptr()
+        return id(value), get_version(value), value.data_ptr()
     return value if custom.is_scalar(value) else id(value)

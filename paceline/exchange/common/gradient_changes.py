@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 
 from paceline.model import dirty_tracking
 from paceline.model.tensor_bytes import flat, same_bytes
-from paceline.torch_private import address_of, storage_use_count, version_of
+from paceline.torch_private import address_of, get_version, storage_use_count
 
 UNSHARED = 2
 """The use count of a storage that has one tensor, including the reference of the query."""
@@ -25,7 +25,7 @@ class SentGradient:
 
     def __init__(self, gradient: Tensor, copy: Tensor | None = None, start: int = 0) -> None:
         self.gradient = gradient  # kept, so that no other tensor gets its identity
-        self._version = version_of(gradient)
+        self._version = get_version(gradient)
         self._copy, self._start = copy, start
 
     def keep(self) -> None:
@@ -34,7 +34,7 @@ class SentGradient:
             self._copy = flat(self.gradient).clone()
 
     def is_changed(self, now: Tensor | None) -> bool:
-        if now is not self.gradient or version_of(now) != self._version:
+        if now is not self.gradient or get_version(now) != self._version:
             return True
         if (copy := self._copy) is None:
             return False

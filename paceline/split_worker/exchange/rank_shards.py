@@ -50,7 +50,7 @@ from paceline.parallel.region import Region
 from paceline.parallel.shards import ParameterShard, TensorShard, local_gradients, to_local
 from paceline.parallel.split_model import SplitModel, combine_norms
 from paceline.split_worker.exchange.custom_optimizer import CustomOptimizer
-from paceline.torch_private import DisableTorchFunctionSubclass, own_buffers, version_of
+from paceline.torch_private import DisableTorchFunctionSubclass, get_version, own_buffers
 
 # Each step reads these for every tensor, and `map` with an `attrgetter` does so without a Python call.
 _flags_of = attrgetter("parameter.dtype", "parameter.requires_grad")
@@ -256,7 +256,13 @@ class RankShards:
                 whole = shards[index].parameter
                 local = whole if type(whole) is nn.Parameter else to_local(whole)
                 alias = self._aliases[index]
-                stamp = local.data_ptr(), version_of(local), version_of(whole), version_of(alias.values), alias.writes
+                stamp = (
+                    local.data_ptr(),
+                    get_version(local),
+                    get_version(whole),
+                    get_version(alias.values),
+                    alias.writes,
+                )
                 stamps.append(stamp)
         return stamps
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.replica.device_transfer import read_all
-from paceline.torch_private import backward_hooks, version_of
+from paceline.torch_private import backward_hooks, get_version
 from paceline.train.optim.loss_scaling import local
 from paceline.train.resume import object_registry
 
@@ -186,7 +186,7 @@ class LocalGradientCheck:
 
     def _snapshot(self, index: int) -> Snapshot:
         gradients = _gradients(self._parameters[index])
-        stamps = {name: (id(each), version_of(each)) for name, each in gradients.items()}
+        stamps = {name: (id(each), get_version(each)) for name, each in gradients.items()}
         norms = _norms(gradients) if self._compares_values else {}
         return Snapshot(stamps, norms, {name: _sample(gradients[name]) for name in norms})
 
