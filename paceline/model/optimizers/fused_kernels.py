@@ -36,7 +36,12 @@ def safe_kernels(optimizer: Optimizer) -> Iterator[None]:
     try:
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                if (gradient := parameter.grad) is not None and _is_misaligned(gradient, parameter):
+                gradient = parameter.grad
+                if gradient is None:
+                    continue
+                if gradient.layout is parameter.layout is torch.strided and gradient.stride() == parameter.stride():
+                    continue  # Nearly all gradients end here, which saves a call for each in every step.
+                if _is_misaligned(gradient, parameter):
                     parameter.grad = _aligned(gradient, parameter)
             if group.get("fused") or _gains_from_fusing(optimizer, group):
                 changed.append((group, group["fused"]))
