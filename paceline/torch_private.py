@@ -410,7 +410,7 @@ def skip_compiling_frame(skips_callees: bool) -> Any:
 ATTRIBUTES = {
     "torch:Tensor": "_backward_hooks _base _cdata _post_accumulate_grad_hooks _version",
     "torch:ops.aten.add.Tensor": "_schema",
-    "torch.autograd.graph:Node": "_sequence_nr",
+    "torch._C:_FunctionBase": "_sequence_nr",
     "torch.distributed:ProcessGroup": "_get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "_Options",
     "torch.distributed:ProcessGroupGloo._Options": "_devices _timeout",
