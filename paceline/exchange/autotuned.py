@@ -82,11 +82,12 @@ class AutotunedExchange:
 
     def contribute(self, contribution: Contribution) -> StepResult:
         """Take one optimizer step with the active exchange, and switch before or after it if the plan says so."""
+        # At the very first step, `count_step` also reports the timing and blocks until the first plan has arrived.
         needs_report = self._tuner.count_step(contribution)
         if not self._has_switched:  # After the switch, `OverlappedLocalSGD` reports at each of its exchanges.
             if needs_report:
                 self._tuner.report()
-            self._follow_plan()  # The first plan, for which `count_step` has waited, may already call for local steps.
+            self._follow_plan()  # The first plan may already call for local steps.
 
         is_gradient_step = not self._has_switched
         result = self._active.contribute(contribution)

@@ -55,7 +55,8 @@ class Puller:
         self._client = client
         self._protocol = protocol
         self._arrivals = protocol.arrived
-        """Its set `missing` grows when the protocol learns of an update, and shrinks in `receiver.wait()`."""
+        """Holds `missing`, the indices of the missing chunks. The protocol adds to that set when it learns of an
+        update, and `receiver.wait()` removes the chunks that it returns."""
         self._receiver = receiver
         self._segment = segment
         self._meter = meter
@@ -105,7 +106,7 @@ class Puller:
         with self._meter.waiting():
             while self._arrivals.missing & chunks:
                 for message, source in self._receiver.wait():
-                    if source is None:  # The model already holds these values.
+                    if source is None:  # The server has left out a frozen chunk that the model already holds.
                         continue
                     chunk = self._layout.chunks[message.chunk]
                     # With several optimizers, each one's weights come with a copy of the module buffers. Only the

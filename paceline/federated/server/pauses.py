@@ -8,10 +8,12 @@ round is *void* if it cannot be applied, as when too few updates arrive. One of 
 - The run *pauses*: the server names the causes and exits, so that the operator can repair them and resume.
 
 With differential privacy, an attempt is *wasted* if it spends privacy budget without using an update. Sites that have
-their own budgets spend them whenever they train. With client-level privacy, the server adds noise to the model even if
-no update arrives. Such a *noise-only* round counts as applied, so it is not void. A wasted attempt is never repeated.
+their own budgets spend them whenever they train. With client-level privacy, the server may add noise to the model even
+if no update arrives. Such a *noise-only* round counts as applied, so it is not void. Neither of these two kinds of
+wasted attempt is repeated.
 
-After each attempt, `server.py` calls `VoidRounds.reset` if it has used an update, and otherwise `VoidRounds.add`.
+After an attempt that has used an update, `server.py` calls `VoidRounds.reset`. After any other, it calls
+`VoidRounds.add`, which it may omit if the privacy mechanism ends the run anyway.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class Verdict(NamedTuple):
 
 
 class VoidRounds:
-    """Judges each attempt that has used no update.
+    """Judges each attempt that has used no update: a void round or, despite the name, a noise-only one.
 
     Another attempt is *futile* if it would do no better, as when a needed site keeps failing. A run has one of three
     modes, which `_mode` derives from the settings. A void round that is not skipped is attempted again.
@@ -161,8 +163,8 @@ class VoidRounds:
 
     def _judge_leniently(self, attempt: Attempt, is_private: bool) -> Verdict:
         is_futile = self.streak.futility(attempt) is not None
-        # If all connected sites have answered, only an offline one could help. Another attempt is not futile while
-        # that site may come back, but a lenient run does not wait for it.
+        # If all connected sites have answered, only an offline one could help. A strict run may repeat the round in
+        # case such a site comes back. A lenient run does not wait for it, and skips the round.
         have_all_answered = self.streak.have_connected_sites_answered(attempt)
         is_skipped = is_private or is_futile or have_all_answered
 
@@ -185,7 +187,7 @@ class VoidRounds:
         match futility:
             case Futility.NEEDED_SITE_KEEPS_FAILING:
                 return because_of(attempt.problem, self._fix, streak.causes)
-            case Futility.NO_SITE_IS_ABSENT:
+            case Futility.NO_SITE_IS_ABSENT:  # Every site has answered, so another attempt would gain no further site.
                 return because_of(attempt.problem, DATA_FIX, causes={})
             case Futility.TOO_MUCH_WASTE:
                 return self._explain_waste(attempt, streak.wasted)

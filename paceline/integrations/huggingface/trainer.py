@@ -154,8 +154,8 @@ class DistributedTrainer(TrainerResume):
         """Describes the window's batches that `training_step` has yet to get."""
         self._window_tokens: float | None = None
         """The window's tokens, if its loss is a mean over them."""
-        self._is_level = False
-        """Whether this window may be one of two in its step, so that all workers give it the same weight."""
+        self._has_equal_weights = False
+        """Whether all workers give this window the same weight, because it may be one of two in its step."""
         self._window_scale = 1.0
         """The factor for this worker's losses that makes up for such a weight."""
         self._ops_per_element: int | None = None
@@ -275,6 +275,7 @@ class DistributedTrainer(TrainerResume):
         self._lockstep.loop.expect_passes(len(batches), batches)  # Machines that take turns plan them from this.
         self.next_batch()
         # A custom loss may ignore the count, and then `_weigh` must not weight this worker's gradient by it.
+        # `watch_count` then returns a tensor that sets a global flag when it is used. `is_count_used` reads that flag.
         may_be_ignored = self._is_loss_customized() and self._lockstep.world > 1
         return batches, trainer_tokens.watch_count(tokens, may_be_ignored)
 
@@ -295,11 +296,11 @@ class DistributedTrainer(TrainerResume):
             is_short: Whether this window has fewer batches than Trainer has asked for.
         """
         has_unstepped_batches = self._losses.is_in_step
-        self._is_level = trainer_tokens.needs_equal_weights(
+        self._has_equal_weights = trainer_tokens.needs_equal_weights(
             self._lockstep, is_short=is_short, follows_window=has_unstepped_batches
         )
         self._window_scale = 1.0
-        if self._is_level and self._window_tokens is not None:
+        if self._has_equal_weights and self._window_tokens is not None:
             equal = trainer_tokens.equalize(self._lockstep, self._window_tokens)
             self._window_tokens = equal.tokens
             self._window_scale = equal.loss_scale
@@ -312,11 +313,18 @@ class DistributedTrainer(TrainerResume):
             self._lockstep.end_batch()
 
     def _weigh(self, loss: Tensor) -> float:
-        """Add the current batch to this worker's weight and to the logged loss. Return the factor for its loss."""
-        tokens = self._window_tokens if trainer_tokens.is_count_used() else None  # With None, `weigh` counts itself.
-        # `weigh` must know if the step has several batches, because it then equalizes a loss without a token count in
-        # the same way. Trainer counts only this window's batches, which may be one, but two windows have at least two.
-        fewest_in_step = 2 if self._is_level else 1
+        """Add the current batch to this worker's weight and to the logged loss. Return the factor for its loss.
+
+        `TrainerAccelerator.backward` calls this method as its `weigh`. `Lockstep.weigh` computes the weight and factor.
+        """
+        # The window's tokens are the right weight only if the loss has used the count from `get_batch_samples`.
+        # Without them, `Lockstep.weigh` finds this batch's own weight, such as its number of targets or examples.
+        tokens = self._window_tokens if trainer_tokens.is_count_used() else None
+        # If `accumulation` exceeds 1, `Lockstep.weigh` replaces a batch's own weight by the workers' mean, and scales
+        # the loss to make up for that. A step with two windows needs this even if Trainer counts only one batch in this
+        # window, so at least 2 is passed. Where `tokens` gives the weight, that 2 may halve it. It does so on all
+        # workers alike, which leaves their average unchanged.
+        fewest_in_step = 2 if self._has_equal_weights else 1
         accumulation = max(self.current_gradient_accumulation_steps, fewest_in_step)
         factor, weight = self._lockstep.weigh(loss, accumulation, window_tokens=tokens, window_scale=self._window_scale)
         self._losses.add(loss.detach() * factor if factor else 0.0, weight)
@@ -385,9 +393,10 @@ class DistributedTrainer(TrainerResume):
         return loss
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        """Return Trainer's loss. For a batch without a turn, one machine may still compute it alone.
+        """Return Trainer's loss, which one machine may compute for all.
 
-        All machines then get here. If they take turns, only one calls `loss_of`, and the others get a placeholder.
+        If `_offer_batch` has returned None, every machine runs `training_step` and gets here. The machines may still
+        take turns with just the loss. One of them then calls `loss_of`, and the others get a placeholder.
         """
         inherited = super().compute_loss
         may_return_outputs = bool(args or kwargs.get("return_outputs"))  # `args[0]` would be `return_outputs`.
@@ -452,8 +461,9 @@ class DistributedTrainer(TrainerResume):
         finally:
             self._read_ahead = None
         self._deferred.flush("eval")
-        # If every worker has evaluated all batches, `EvaluationLoader` has set this flag, and gathers count the equal
-        # results only once. That was right for Trainer's gathers above, but the script's own must count every worker.
+        # `EvaluationLoader` sets `has_read_in_full` if every worker has evaluated all batches. While it is set, a
+        # gather of equal results returns only one copy. Trainer's gathers in the loop above needed that. The script's
+        # later gathers must return a result for every worker, so the flag is cleared.
         self._lockstep.has_read_in_full = False
         if self.is_in_train:
             # Sampling and hardware can change a metric, and early stopping must decide alike on all workers.

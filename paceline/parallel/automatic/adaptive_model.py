@@ -1,21 +1,30 @@
 """Pass the script's calls of a model on joined machines to the way that they have chosen, and say when to choose.
 
 Every machine runs the whole script. A *way* is how they share the work of its passes: in turn, as a divided batch, as
-a pipeline, or not at all. The way may change between two steps, unseen by the script. `SplitModel` creates one
+a pipeline, or not at all. The way may change unseen by the script, usually between two steps. `SplitModel` creates one
 `AdaptiveModel` on each machine, and in each step all of them get these calls:
 
 1. `expect_passes`, if a library such as Trainer knows the step's batches.
 2. For each batch, a library first tries `take_pass`, and then `library_loss`, which let one machine run its code alone.
    Any other call of the model arrives at `forward`, and `worker.backward` at `run_loss`.
 3. `finish_gradients`, before the gradients are clipped or applied.
-4. `take_times` and `after_step`, around the optimizer's step.
+4. `take_times` before the optimizer's step. If that returns times, `after_step` follows the step.
 
 This class only routes the calls and finds the moment for a choice. `Chooser` decides, from what `StepProfiles`
-measures. `Arrangement` holds the active way and moves the weights, and `Fallbacks` leaves a way that fails.
+measures. `Arrangement` holds the active way and moves the weights. `Fallbacks` leaves a way that cannot compute a
+call, and may do so in the middle of a step.
 
 A choice needs a real call of the model, which the chooser may repeat in *trial* passes. So the chooser sets `is_due`,
-and `_choose_if_due` hands it the next suitable call. Before its first choice, it may instead let every machine compute
-whole steps: to time them (`times_steps`), or to see all the calls that one step makes (`awaits_step`).
+and `_choose_if_due` hands it the next suitable call. This class reads these other flags of the chooser:
+
+- `has_chosen`: The first choice has been made. Before it, the chooser may let every machine compute whole steps.
+- `times_steps`: Every machine computes whole steps, so that the chooser can time them.
+- `awaits_step`: Every machine computes the current step whole, so that the chooser sees all of its calls.
+- `has_measured`: The chooser is timing whole steps, or holds trial results for a step that it has awaited.
+- `is_watching`: The chooser still needs the times of each step.
+
+This class sets two flags. `has_trained` says that moving a weight now means sending it. `keeps_way` asks the chooser to
+continue in a checkpoint's way.
 """
 
 from __future__ import annotations
@@ -197,7 +206,8 @@ class AdaptiveModel(WayRunner):
     def _try_to_begin_in_turns(self, batch: Any) -> None:
         """Let the chooser start in turns without a trial, so that even the first batch may be left to one machine.
 
-        That is safe because only a library's code will use the model. Calls after the first have no effect on the way.
+        A library's own loss is known to allow turns, so they need no trial. This method runs for each offered batch,
+        but `Chooser.begin` acts only the first time that it is called.
         """
         if self.chooser is not None and self.chooser.is_due and self.is_representative():
             with self._in_library_loss(), using_shards():
@@ -273,8 +283,10 @@ class AdaptiveModel(WayRunner):
         chooser.on_pass(work, caller)
         with gradients.overhead():
             self._fallbacks.check_call(work, caller)
-        # A pass that is timed must run as in one process, so paceline stops intercepting the model's blocks. A script
-        # that calls a block itself reaches this class only through that interception, so then it stays.
+        # A *unit* is a module that a pipeline runs on one rank, such as a block or an embedding. A timed pass must run
+        # as in one process, so the interception of units is turned off. It is left on if the script has called a unit
+        # directly, because such a call reaches this class only through that interception. `StepProfiles` turns it on
+        # again for a trial, and `Arrangement` does so for a way that needs it.
         if chooser.times_steps and caller not in self._placement.units:
             self._shared.interceptor.intercept_units(False)
         self._memory_watch.add_guards()
@@ -308,7 +320,8 @@ class AdaptiveModel(WayRunner):
                 shared.gradients.before_forward()
                 self._choose_if_due(call.work, call.module, self._is_between_steps)
         note_draws = self._repeated_draws.watch(call)
-        if call.is_training and not call.has_cache:  # A frozen model is called with gradients enabled.
+        # `is_training` says only that gradients are enabled. Here, the called model then has no trainable parameters.
+        if call.is_training and not call.has_cache:
             shared.gradients.before_forward()
             if self._kind.has_stages:
                 self._fallbacks.check_call(call.work, call.module)
@@ -317,7 +330,8 @@ class AdaptiveModel(WayRunner):
         own_share = self._kind.side_share(self.way, self._mesh.rank)  # It scales this machine's time to a whole call's.
         path = shared.interceptor.modules.get(call.module, "")
         name = f"{type(call.module).__name__} {path}".strip()
-        result = self._side_calls.run(name, call, forward, share=own_share, is_frozen=False)  # It is not in `frozen`.
+        # `is_frozen` marks only the models of `worker.prepare_frozen`, whose calls `FrozenModels` handles.
+        result = self._side_calls.run(name, call, forward, share=own_share, is_frozen=False)
         return then(result, note_draws)
 
     # Unusual backward passes ------------------------------------------------------------------------------------------
@@ -333,7 +347,9 @@ class AdaptiveModel(WayRunner):
             return functools.partial(differentiation.watch, on_seen=self._fallbacks.rule_out)
         if self._kind.has_stages:
             return self._before_shared_pass(call, draws=None)
-        # A divided batch calls `_before_shared_pass` itself, as its `on_body`. Passes in turn repeat themselves.
+        # A divided batch calls `_before_shared_pass` itself, through `on_body`, before each *body*. That is a part of
+        # the model that treats each row alone, so that the machines can divide its rows. Passes in turn need no hook
+        # from here, because `turns/replay.py` computes them again for `torch.autograd.grad`.
         return None
 
     def _before_shared_pass(self, call: Call, draws: Draws | None) -> Callable[[Any], Any] | None:
@@ -365,7 +381,11 @@ class AdaptiveModel(WayRunner):
 
     @using_shards()
     def after_step(self, times: Sequence[Sequence[float]]) -> None:
-        """Give the chooser each machine's `take_times`. Call this when no optimizer has accumulated gradients."""
+        """Give the chooser each machine's `take_times`.
+
+        Call this only if `take_times` has returned times, which it never does without a chooser. No optimizer may have
+        accumulated gradients.
+        """
         chooser = self.chooser
         assert chooser is not None
         self._steps += 1
@@ -399,7 +419,8 @@ class AdaptiveModel(WayRunner):
         if way is None or not self._has_ranks_and_blocks_for(way):
             return
         if way.kind == "alone" and self._memory.fits_whole(ranks=[0]):
-            # A pipeline of one stage also has all weights on rank 0, and the others can follow it until the choice.
+            # The way "alone" needs the other machines to leave, but the coming choice may want them. A pipeline of one
+            # stage also has all weights on rank 0, and lets the others run the script without a stage until then.
             self.arrangement.use(Way("pipeline"))
         elif is_on_same_machines:
             has_share_for_each = len(way.shares) == self._mesh.size

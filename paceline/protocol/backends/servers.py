@@ -188,7 +188,10 @@ class ServerBackend(CoordinatorBackend):
         return self.command(m.DropGradient(key))
 
     def retire(self, rank: int, incarnation: int, but: tuple[Key, ...]) -> list[Action]:
-        """Forget a worker that has stopped training. The shards keep only its contributions in `but`."""
+        """Forget a worker that has stopped training.
+
+        The shards drop all of its contributions except those in `but`, which are deferred to the next update.
+        """
         self.announced = {key: announce for key, announce in self.announced.items() if key[0] != rank}
         self.staged_on = {key: shards for key, shards in self.staged_on.items() if key[0] != rank}
         self.commands.forget(rank)
@@ -209,7 +212,9 @@ class ServerBackend(CoordinatorBackend):
         """
         # Each worker runs its own LR scheduler. The hyperparameters come from the one that has got furthest.
         furthest = updated.announced[max(updated.announced, key=_step_then_lowest_rank)]
-        need_changes, need_everything = _split_by_need(releases)
+        need_one_optimizer, need_everything = _split_by_need(releases)
+        # A term's `lam` is the strength of the correction for a stale gradient. `groups` has the hyperparameters of the
+        # optimizer's parameter groups, and `table_lrs` has the learning rates of the sparse embedding tables.
         update = m.Update(
             version=updated.update.version,
             terms=tuple((term.contribution.key, term.coefficient, term.lam) for term in updated.update.terms),
@@ -218,13 +223,13 @@ class ServerBackend(CoordinatorBackend):
             max_value=furthest.max_value,
             table_lrs=furthest.table_lrs,
             optimizer_index=optimizer_index,
-            to=tuple(need_changes),  # The others get their weights by a separate command below.
+            to=tuple(need_one_optimizer),  # The others get their weights by a separate command below.
             remember=self.remember,
             together=together,
         )
         self.report_batch_size = together
         if furthest.max_norm is None:
-            return self.command(update) + send_each(need_changes) + self.release(need_everything)
+            return self.command(update) + send_each(need_one_optimizer) + self.release(need_everything)
         clipped = ClippedUpdate(update, furthest.max_norm, dict(releases))  # `partial_norm` sends the releases.
         return self.command(clipped) + self._send_released_weights(need_everything)
 
@@ -239,11 +244,13 @@ class ServerBackend(CoordinatorBackend):
     def _send_released_weights(self, releases: Mapping[int, m.Release]) -> list[Action]:
         """Tell the shards to send the weights that these releases refer to, which all come from one decision."""
         out: list[Action] = []
-        need_changes, need_everything = _split_by_need(releases)
-        if need_changes:
-            first = next(iter(need_changes.values()))
+        need_one_optimizer, need_everything = _split_by_need(releases)
+        if need_one_optimizer:
+            first = next(iter(need_one_optimizer.values()))
             versions = {first.optimizer_index: first.version}
-            out += self.command(m.SendWeights(tuple(need_changes), versions, everything=False, remember=self.remember))
+            out += self.command(
+                m.SendWeights(tuple(need_one_optimizer), versions, everything=False, remember=self.remember)
+            )
         if need_everything:
             first = next(iter(need_everything.values()))
             out += self.send_weights(need_everything, first.versions, everything=True)
@@ -267,9 +274,9 @@ def _split_by_need(releases: Mapping[int, m.Release]) -> tuple[dict[int, m.Relea
     A worker needs everything, including frozen weights and other optimizers' weights, after a script has changed the
     model outside `optimizer.step()`.
     """
-    need_changes = {rank: release for rank, release in releases.items() if not release.everything}
+    need_one_optimizer = {rank: release for rank, release in releases.items() if not release.everything}
     need_everything = {rank: release for rank, release in releases.items() if release.everything}
-    return need_changes, need_everything
+    return need_one_optimizer, need_everything
 
 
 def _step_then_lowest_rank(key: Key) -> tuple[int, int]:

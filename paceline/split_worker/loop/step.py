@@ -161,7 +161,7 @@ class SplitStepper(Stepper):
         """Take the machines' order, which saves that round trip: the `Inspection` travels in the report."""
         exchange = self._context.exchange
         assert isinstance(exchange, SplitExchange)
-        # `finish_gradients` times its sums as overhead in either order. This block adds the inspection.
+        # `finish_gradients` times its own sums as overhead. This block makes the inspection count as overhead too.
         with self.split.timing_overhead():
             self.split.finish_gradients()
             inspection = exchange.inspect(optimizer_index)
@@ -203,7 +203,8 @@ class SplitStepper(Stepper):
             for rank, report in enumerate(reports):
                 if report.memory and split.mesh.is_leader:  # Only the leader's log reaches the run folder.
                     self._context.log.write("memory", rank=rank, **report.memory)
-            split.whole.learn_gradients([each.has_gradients for each in reports])  # It must know where `.grad` is None.
+            # The script must see a `.grad` of None only if no rank has a gradient for that parameter.
+            split.whole.learn_gradients([each.has_gradients for each in reports])
             self._replicated.compare(split, self.count, [each.weight_sample for each in reports])
             self._in_flight.model_calls.on_step([each.inputs for each in reports])
         exchange = self._context.exchange
@@ -225,7 +226,8 @@ class SplitStepper(Stepper):
             parameter = window.parameters[name]
             parameter.grad = gradient.to(parameter.dtype)
         # The exchange can clip only by the norm of this optimizer's gradients. If the script has clipped by a *joint*
-        # norm, which includes other gradients, the exchange gets no limit, and `SplitJointClip` applies it instead.
+        # norm, as of two optimizers' parameters in one call, `max_norm_unless_joint` is None. The exchange then gets no
+        # limit, and `SplitJointClip` in `train/optim/joint_clipping.py` clips the gradients instead.
         return dataclasses.replace(contribution, gradients=None, max_norm=window.max_norm_unless_joint)
 
     # Rounding errors --------------------------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ class MachineLinks:
     Attributes:
         on_message: Receives the sender's rank or `SERVER`, the topic and the payload.
         on_server: Receives the messages of server 0 that the owner must act on: the first `Roster`, `StandBy`, `Abort`
-            and `Shutdown`.
+            and `Shutdown`. `StandBy` says that this machine replaces an idle one, and is not needed until a restart.
         on_lost: Receives the error if server 0 stays unreachable, or if a message does not fit in memory.
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
         refused_s: For how long to keep dialling server 0 while its port is closed. A run with checkpoints has no such
@@ -162,7 +162,11 @@ class MachineLinks:
             pass
 
     def has_room(self, peer: int) -> bool:
-        """Return whether less than two windows are queued for `peer`."""
+        """Return whether less than two windows are queued for `peer`.
+
+        Senders wait for this to bound the queue's memory. One window may be in flight, and the second is then ready to
+        follow as the acknowledgements arrive.
+        """
         return self.streams[peer].queued_bytes < 2 * WINDOW_BYTES
 
     @property
@@ -299,7 +303,10 @@ class MachineLinks:
     # Silent and closed links ------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Send heartbeats and acknowledgements, and close silent links. This runs four times per heartbeat timeout."""
+        """Send heartbeats and acknowledgements, and close silent links.
+
+        The job's `lease_s` is the heartbeat timeout. This method runs four times in that period.
+        """
         now_s = time.monotonic()
         timeout_s = self._job.lease_s
         # A late tick means that this process was suspended and could not read. Its links then get one more period.
@@ -438,8 +445,8 @@ class MachineLinks:
         peer_host = self.roster.hosts[peer]
         if peer_host == own_host or self.is_direct(peer):
             return
-        # With `hosts`, a launcher on the first machine's host has started the others over ssh. Between that host and
-        # another, ssh is the expected route, and no detour.
+        # With the job's `hosts`, a launcher on the first machine's host has started the others over ssh. Traffic to and
+        # from that host is expected to go through ssh, so the user needs no notice that it is relayed.
         if self._job.hosts and self.roster.hosts[0] in (own_host, peer_host):
             return
         if self._server is not None and not self._is_ending.is_set():

@@ -144,7 +144,10 @@ class WorkerState:
     # Entering a run ---------------------------------------------------------------------------------------------------
 
     def skip_epoch(self) -> None:
-        """Prepare for a replayed epoch, in which the script steps its schedulers but not its optimizers."""
+        """Prepare for an epoch that the loader skips in a replay.
+
+        The script still steps its schedulers in such an epoch, but not its optimizers.
+        """
         self._suppress_step_order_warning()
 
     def _suppress_step_order_warning(self) -> None:
@@ -182,7 +185,11 @@ class WorkerState:
         return self.sends_reports and not self.is_replaying and self._exchange.can_checkpoint
 
     def needs_step_report(self) -> bool:
-        """Return whether anyone can use a report of the step that has just ended."""
+        """Return whether anyone can use a report of the step that has just ended.
+
+        The caller must also check `can_report`, which includes `sends_reports`. The loader's reports at the end of an
+        epoch and between epochs do not depend on this method.
+        """
         # Usually a replacement for this worker may start at any step. The first report is needed in any case, because
         # it tells the coordinator that this worker has entered the run.
         if self._exchange.is_replaceable or not self.reports.has_entered:
@@ -192,7 +199,8 @@ class WorkerState:
         return self.checkpointer.is_due
 
     def _share_leader_status(self) -> None:
-        """Tell all processes of a split worker whether a checkpoint is due. Any call on the leader has that effect."""
+        """Tell all processes of a split worker whether a checkpoint may be due."""
+        # The leader sends its status to the other processes after every call on it, so an empty function suffices.
         self._on_leader(lambda: None)
 
     def _on_leader(self, function: Callable[[], None]) -> None:
