@@ -291,6 +291,16 @@ def test_peeked_batches_return_to_the_same_worker(assignment: str) -> None:
     assert settle(made, mine) == []
 
 
+@pytest.mark.parametrize("assignment", ["dynamic", "fixed"])
+def test_nothing_is_kept_for_a_worker_that_has_left(assignment: str) -> None:
+    made = dispatcher(4, [2, 2], assignment)
+    peeked = grant(made, 1)
+    dispatch.step(made, dispatch.RemoveWorker(1))
+    dispatch.step(made, dispatch.Settle(1, (peeked.grant,), "kept"))
+    assert list(made.queues.reserved) == [0]
+    assert positions([grant(made, 0), grant(made, 0)]) == [0, 1, 2, 3]
+
+
 def test_one_that_leaves_lets_the_others_have_its_share_at_once() -> None:
     made = dispatcher(6, [1, 1], "fixed")
     held = grant(made, 1)

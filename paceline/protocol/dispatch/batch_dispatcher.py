@@ -15,6 +15,12 @@ examples opens with (0, 4) reserved for worker 0, (4, 8) for worker 1, and (8, 1
 `batch_queues.py` holds and cuts these ranges.
 
 A worker *breaks out* of an epoch if its script leaves the loop early, as with `break`. The others get its batches.
+Two events show this:
+
+- `LeaveEpoch` comes when the loop is left. It pools only the worker's reserved batches, and the worker does not stall.
+- A `RequestBatch` with `wait` for a later epoch comes when the script starts its next loop. It also pools the worker's
+  in-flight batches, except deferred ones, and the worker stalls. If all workers do this, the rest of the epoch is
+  abandoned.
 """
 
 from __future__ import annotations
@@ -305,13 +311,16 @@ def _settle(state: BatchDispatcher, event: Settle) -> list[Action]:
     state.deferred.difference_update(grants)
     ranges = _pop_in_flight(state, grants)
     if event.outcome in ("returned", "kept"):
-        state.queues.put_back(ranges, worker if event.outcome == "kept" else None)
+        # Reserving for a worker that has left would make it a part of the epoch again.
+        is_reserved = event.outcome == "kept" and worker in state.workers
+        state.queues.put_back(ranges, worker if is_reserved else None)
         return _serve_stalled(state) + _maybe_end_epoch(state)
     if event.outcome == "used":
         state.used += count(ranges)
     else:
         state.skipped += count(ranges)
-    takes_part_in_epoch = worker in state.queues.reserved  # The entry exists even if nothing is reserved.
+    # A worker's entry exists even if nothing is reserved. `unreserve` deletes it when the worker breaks out or leaves.
+    takes_part_in_epoch = worker in state.queues.reserved
     if grants and takes_part_in_epoch and worker not in state.stalled:
         state.busy.add(worker)
     return _maybe_end_epoch(state)
@@ -471,7 +480,8 @@ def position(state: BatchDispatcher) -> DataPosition:
         skipped=state.skipped,
         pool=(*orphaned, *queues.pool),
         own={worker: (*ranges, *queues.reserved.get(worker, ())) for worker, ranges in held.items()},
-        # Checkpoints do not store the shares. Without batch sizes, `resume` cuts divided batches anew.
+        # Checkpoints do not store the shares of `DivideBatches`, so ranges that were cut by them must be cut anew.
+        # An empty `batches` causes that: `resume` takes it for a change of the workers, and redistributes the ranges.
         batches={} if queues.divided else dict(state.workers),
     )
 
