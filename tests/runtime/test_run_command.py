@@ -120,7 +120,7 @@ def test_no_program_outlives_its_run_which_then_resumes(folder, number, code):
     wait_for(lambda: not any(map(is_alive, started)))
     (folder / "slow").unlink()
     assert "paceline run --resume runs/r" in execute(folder, "paceline serve --resume runs/r", 2)
-    execute(folder, "paceline run --resume runs/r")
+    assert "paceline invite" not in execute(folder, "paceline run --resume runs/r")
     assert_plain_weights(folder)
 
 

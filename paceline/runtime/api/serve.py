@@ -19,7 +19,7 @@ from paceline.artifacts.run import Run
 from paceline.errors import JobError, ScriptError
 from paceline.job import Job
 from paceline.protocol.lifecycle.state_machine import Event
-from paceline.runtime.cluster.invitation import LISTEN, VARIABLE
+from paceline.runtime.cluster.invitation import LISTEN, VARIABLE, starts_all_machines
 from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.script.loading import Script, parse, stop_loading
 
@@ -135,9 +135,9 @@ def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) 
         count = f"{job.fewest_machines} to {count}"
     if job.ddp:
         count = f"{job.workers} rank{'s' * (job.workers > 1)}"
-    if job.hosts and job.listen in ("", LISTEN):
-        return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."
-    if job.command and not job.listen:
+    if starts_all_machines(job):
+        if job.hosts:
+            return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."
         return f"{launcher.folder} runs {count} on this host."
     script = launcher.script if isinstance(launcher, Launcher) else Script()
     file = os.path.relpath(script.file) if script.path else script.module or "script.py"

@@ -88,6 +88,13 @@ def create(job: Job, listener: socket.socket, address: str, token: bytes) -> Inv
     return Invitation(with_endpoints(address, endpoints), token)
 
 
+def starts_all_machines(job: Job) -> bool:
+    """Return whether `paceline run` starts every machine itself, here or over ssh, so that no user needs to join."""
+    if job.hosts and job.listen in ("", LISTEN):
+        return True
+    return bool(job.command) and not job.listen
+
+
 def save(folder: Path, invitation: Invitation) -> None:
     """Write the private file that `paceline invite` reads."""
     write_private(folder / FILE, f"{invitation}\n")

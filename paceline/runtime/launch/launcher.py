@@ -230,7 +230,8 @@ class Launcher:
             current = credentials.Credentials(self._addresses[0], self._token, identity, invited.address)
             if self._keeps_credentials:
                 credentials.save(self.folder, current)
-            if self._earlier is not None and not current.is_reached_with(self._earlier):
+            has_moved = self._earlier is not None and not current.is_reached_with(self._earlier)
+            if has_moved and not invitation.starts_all_machines(self.job):
                 self.say(f"the run has a new address, so joining needs the output of `paceline invite {self.folder}`")
             invitation.save(self.folder, invited)
             self.invitation = str(invited)
