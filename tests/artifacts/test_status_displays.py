@@ -62,6 +62,18 @@ def test_a_run_with_a_dead_machine_is_paused_everywhere(tmp_path):
     assert said == "paceline: paused: waiting for machine 1\n"
 
 
+def test_a_restart_that_ends_a_pause_is_announced_once(tmp_path):
+    logs = Logs(tmp_path)
+    logs.add("server-0", "status", state="paused", detail="waiting for machine 1")
+    with MachinesProgress(tmp_path, Console(file=(out := io.StringIO()))) as progress:
+        progress.update()
+        logs.add("launcher", "status", state="restarting", detail="from checkpoint 1")
+        progress.restart("machine 1 was lost; restarting from checkpoint 1")
+        progress._poll()
+        assert progress._line().startswith("restarting: from checkpoint 1")
+    assert out.getvalue().count("from checkpoint 1") == 1
+
+
 @pytest.mark.parametrize(
     ("events", "expected"),
     [

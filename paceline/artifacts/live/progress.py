@@ -153,8 +153,11 @@ class Progress:
                 self._print(text, style)
             for text in choices:  # The leader prints the same lines, and its output may be shown here too.
                 self._print_diagnostic(PREFIX + CONTROL.sub("", text))
-        before, self._status = self._status, logged_status(*self._status_events.values())
-        if self._status != before and "paused" in (before.state, self._status.state):  # It outlasts the live table.
+        before = self._status
+        self._status = logged_status(*self._status_events.values())
+        # A pause and its end get lines that outlast the live table. `restart` has already announced a restart.
+        concerns_pause = self._status != before and "paused" in (before.state, self._status.state)
+        if concerns_pause and self._status.state != "restarting":
             self._print(f"{PREFIX}{self._status}", "yellow" if self._status.state == "paused" else "green")
 
     def _announcements(self, event: ev.TypedEvent) -> Iterator[tuple[str, str]]:
