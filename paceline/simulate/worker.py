@@ -113,7 +113,8 @@ class SimWorker:
         self.protocol.next_incarnation()
         self.arrived.clear()
         successor = copy.copy(self)
-        successor.incarnation, successor._pending_hellos = self.protocol.incarnation, self._layout.shards  # noqa: SLF001
+        successor.incarnation = self.protocol.incarnation
+        successor._pending_hellos = self._layout.shards  # noqa: SLF001
         return successor
 
     def prepare(self) -> list[Action]:

@@ -128,8 +128,10 @@ class SharedStatistics:
 
     def batch_norm(self, index: int, *operands: Any) -> Tensor:
         """Call `whole_batch_norm` for the layer with this index."""
-        in_flight, has_graph = self._context.in_flight, torch.is_grad_enabled()
-        is_filler, scripts_scale = in_flight.weigher.library_examples == 0, object_registry.loss_scale()
+        in_flight = self._context.in_flight
+        has_graph = torch.is_grad_enabled()
+        is_filler = in_flight.weigher.library_examples == 0
+        scripts_scale = object_registry.loss_scale()
         met: dict[int, Any] = {}
 
         def forward(own: Tensor) -> list[Tensor]:

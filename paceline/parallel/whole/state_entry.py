@@ -27,9 +27,11 @@ class _Copy:
         self._digest = self._current_digest()
 
     def write_back(self) -> None:
-        shard, self.version = self.shard, version_of(self.whole)
+        self.version = version_of(self.whole)
+        shard = self.shard
         tensor = shard.parameter if isinstance(shard, ParameterShard) else shard.value
-        values, is_stale = SplitValues(shard.name, shard, tensor), self._digest != self._current_digest()
+        values = SplitValues(shard.name, shard, tensor)
+        is_stale = self._digest != self._current_digest()
         values.check_same_operands([self.whole])
         if any(shard.mesh.all_gather(f"writing {shard.name}", is_stale)) if shares_tensors(shard.mesh) else is_stale:
             raise ModelError(

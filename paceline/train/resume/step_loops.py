@@ -124,7 +124,8 @@ class StepLoops:
 
     def _first_index(self, key: str, steps: range) -> int:
         """Return where a loop starts, and skip the epochs that it completed before the checkpoint."""
-        position, is_replaying = self._state.replay.position or {}, self._state.is_replaying
+        position = self._state.replay.position or {}
+        is_replaying = self._state.is_replaying
         saved = position.get("steps", {"current": None, "ended": {}})
         if (index := self._saved_index(key)) is not None:
             self._skip_through(math.inf)
