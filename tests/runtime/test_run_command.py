@@ -95,6 +95,16 @@ def test_a_killed_training_process_is_replaced(folder):
     assert_plain_weights(folder)
 
 
+def test_a_copy_that_returns_in_time_for_a_range_of_machines_is_called_a_replacement(folder):
+    (folder / "slow").touch()
+    with Terminal(folder, "paceline run --name r --machines 1:2 --shares 1,1 --lease-s 100 -- loop.py") as run:
+        run.wait_for((folder / "training").exists)
+        os.kill(int((folder / "pid-1").read_text()), signal.SIGKILL)
+        (folder / "slow").unlink()
+        assert "continues on 2 machines, with a replacement" in run.expect_exit()
+    assert_plain_weights(folder)
+
+
 def test_a_copy_that_returns_too_late_for_a_range_of_machines_does_not_fail_the_run(folder):
     (folder / "late.py").write_text(LATE_RETURN)
     for name in "slow", "hold":

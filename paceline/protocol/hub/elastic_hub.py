@@ -168,6 +168,8 @@ class ElasticHub(Hub[M]):
         outcome = "the run waits for another machine"
         if pool.suffice(successors):
             outcome = f"the run continues on {count_of(len(successors))}"
+            if len(survivors) < min(len(group), len(successors)):
+                outcome += ", with a replacement"
         # If the run depends on a machine that has only just joined, that may be the one which keeps crashing.
         proven = [*survivors, *(each for each in pool.waiting if each.is_spare or each.is_idle)]
         has_shrunk = any(each.is_missing or each.rank in self._run.preempted_machines for each in group)
