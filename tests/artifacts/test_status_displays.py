@@ -153,7 +153,7 @@ def test_a_pipe_gets_each_status_once_and_lines_by_machine(tmp_path):
         ({"alone_s": 2.02}, "about as fast as"),
         ({"alone_s": 3.0, "measured_s": 1.0}, "2.00 s. Around step 5 it took 1.00 s, about 3.0 times"),
         ({"alone_s": None}, "fit on none of these machines"),
-        ({"computing": 1}, "One machine trained the model alone"),
+        ({"computing": 1}, "2.00 s at the end. One machine then trained alone"),
         ({}, "not compared"),
     ],
 )

@@ -68,8 +68,8 @@ def speed_line(events: Iterable[ev.TypedEvent]) -> str:
 
 def _comparison(step_s: float, last: ev.Arrangement) -> str:
     took = f"A step took {in_seconds(step_s)}"
-    if last.computing == 1:
-        return f"{took}. One machine trained the model alone, so a plain process there would be at least as fast."
+    if last.computing == 1:  # Several machines may have shared earlier steps, as before a loss.
+        return f"{took} at the end. One machine then trained alone, so a plain process there would be at least as fast."
     if last.alone_s is None:
         return f"{took}. The model is predicted to fit on none of these machines alone."
     if not last.alone_s:
