@@ -79,10 +79,15 @@ WITHOUT_WORKER = {
 }
 """Each phrase with its replacement. They apply in this order."""
 
+_OWN_CLASSES = '. Only paceline\'s own classes take that argument: see "Call paceline" in docs/guides/libraries.md'
+
 
 def reworded(text: str) -> str:
     """Return a message with advice that the program can follow."""
     if not has_worker and "worker." in text:
         for phrase, replacement in WITHOUT_WORKER.items():
             text = text.replace(phrase, replacement)
+    # A message may pass through here twice, as an error's fix and then as a line on the display.
+    if not has_worker and "divide_evaluation=" in text and _OWN_CLASSES not in text:
+        text += _OWN_CLASSES
     return text

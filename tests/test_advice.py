@@ -69,3 +69,10 @@ def test_errors_and_warnings_suit_their_reader(has_worker, capsys):
     assert exit_message(ScriptError(fix)) == f"error: {expected}"
     log._StderrHandler().emit(logging.makeLogRecord({"msg": fix}))
     assert capsys.readouterr().err == f"paceline: {expected}\n"
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_an_unmodified_program_learns_once_where_to_pass_divide_evaluation(has_worker):
+    advice.has_worker = has_worker
+    message = exit_message(ScriptError("the loaders differ", "pass divide_evaluation=False"))
+    assert message.count("docs/guides/libraries.md") == (0 if has_worker else 1)
