@@ -179,7 +179,8 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
         f"To divide that work, give each machine its own, smaller batches: {workers_command(job)}",
         f"Divide the program's batch size or gradient accumulation by {count} for that. If you cannot, a step has "
         f"{count} times as many examples, so take fewer steps. As under DDP, batch norm and in-batch negatives see "
-        "only one machine's batch.",
+        "only one machine's batch. If that run warns that a schedule will not finish, stop it, and add "
+        "--scheduler-steps per_worker.",
     ]
 
 
