@@ -18,8 +18,11 @@ SLOW_S = 0.4
 """A test function belongs to the slow tier from this duration."""
 OPTIONAL = ("cluster", "corpus", "deploy", "integrations", "keras", "kernels", "matrix", "monitoring", "ray", "spark")
 """These folders mostly have whole runs on real servers and libraries."""
-ALWAYS_FAST = "tests/generated/test_sample.py::test_a_program_"
-"""The sample of generated programs belongs to `make test`, although each of them is a whole run."""
+ALWAYS_FAST = (
+    "tests/generated/test_sample.py::test_a_program_",
+    "tests/test_warnings.py::test_warnings_are_single_short_lines",
+)
+"""These belong to `make test` despite their duration: the sample of generated programs, and a lint of warnings."""
 IN_EVERY_SHARE = ("tests/cluster/test_ssh.py::test_the_readmes_command_gives_a_trainer_script_the_plain_weights",)
 """These slow tests run in every share, because no commit may break the first command that a user types."""
 REMINDER_S = 10.0

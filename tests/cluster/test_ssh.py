@@ -246,6 +246,7 @@ def test_a_remote_error_at_the_start_ends_the_run_and_is_shown_with_its_host(lab
     output = lab.start(f"run --hosts {ALIAS} --name r -- python train.py fail").expect_exit(1)
     assert f"error: on {ALIAS}: " in output
     assert "KeyError: 'only there'" in output
+    assert f"{ALIAS}: Traceback" in output
     assert "Traceback" in (lab.project / f"runs/r/log/host-{ALIAS}.log").read_text()
     lab.assert_nothing_is_left()
 

@@ -255,8 +255,9 @@ class HostDriver:
         has_traceback = any(FRAME.search(line) for line in lines)
         is_referred_to = any(line.startswith("  fix: ") and "output" in line for line in self._lines)
         if lines and (has_traceback or is_referred_to):
-            indented = "\n".join(f"  {printable(line)}" for line in lines)
-            logger.warning("the last output of %s:\n%s", self._host.text, indented)
+            logger.warning("the last output of %s follows", self._host.text)
+            for line in lines:  # Each line names its host, because other hosts' lines may come in between.
+                logger.warning("%s: %s", self._host.text, printable(line))
 
     def _write_log(self, data: bytes) -> None:
         with contextlib.suppress(OSError), self._log.open("ab") as file:  # A full disk must not cut the host off.
