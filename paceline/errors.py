@@ -78,6 +78,10 @@ class TooFewMachines(WayTooLarge):
     """The model does not fit on those of a range of `machines` that are present. The run waits for another one."""
 
 
+class CheckFailed(TrainError):
+    """A check has found that the machines do not compute the result of one process."""
+
+
 class NoPlace(PacelineError):
     """A worker cannot join, because the run is full or has ended."""
 

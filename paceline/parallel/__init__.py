@@ -13,4 +13,5 @@ This package knows no run: `paceline.split_worker` joins the ranks to one. Read 
    `automatic/` chooses among them.
 6. `trials.py` undoes the passes that probe or time the model. It and `recompute.py` build on `model_state.py`,
    which finds written buffers with `value_comparison.py`.
+7. `findings.py` decides what a failed check does.
 """

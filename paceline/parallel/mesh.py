@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -15,9 +16,12 @@ import torch
 from torch import Tensor
 
 from paceline.config.parallel import Parallel
-from paceline.errors import PacelineError, ScriptError
+from paceline.errors import CheckFailed, PacelineError, ScriptError
 from paceline.parallel.failure import FirstFailure
+from paceline.parallel.findings import Circumstances, Finding, Outcome, decide
 from paceline.parallel.program_line import at_line
+
+logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
@@ -111,6 +115,8 @@ class RankMesh(ABC):
         self.device = device
         self.spans_hosts = False
         """Whether some ranks are on other hosts, so that sending weights is slow."""
+        self.circumstances = Circumstances()
+        """What decides the outcome of a failed check."""
         self.backlog = Backlog()
         self.meetings = Meetings()
         self.calls, self.last_call = 0, ""
@@ -193,6 +199,22 @@ class RankMesh(ABC):
             is_own_work: Whether the other ranks compute something else meanwhile. The script then cannot go on.
         """
         return contextlib.nullcontext()
+
+    def on_finding(self, finding: Finding) -> None:
+        """Carry out the decision on a failed check. All ranks may call this, or only the one that has noticed.
+
+        It returns only if nothing is suspect. The caller then continues in a way that is right.
+
+        Raises:
+            CheckFailed: The worker has failed, even if the script catches this error.
+        """
+        decision = decide(finding, self.circumstances)
+        if decision.outcome is Outcome.REPAIR:
+            logger.info("%s. No update was affected", finding.cause)
+            return
+        error = CheckFailed(finding.cause, finding.fix)
+        self.report_failure(error)
+        raise error
 
     def report_failure(self, error: PacelineError) -> None:
         """Fail the whole worker. This is not a collective, and any thread may call it."""
