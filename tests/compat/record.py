@@ -27,11 +27,14 @@ from safetensors.torch import save_file
 import paceline
 
 RELEASES = Path(__file__).resolve().parent / "releases"
-WITH_FEATURES = ("5ff8729", "1477fc8f", "ccc97dfb")
+WITH_FEATURES = ("5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f")
 """The releases that `record_features.py` has recorded too."""
 
-WITH_MACHINES = ("ccc97dfb",)
+WITH_MACHINES = ("ccc97dfb", "de17ab3f")
 """The releases that `record_machines.py` has recorded too."""
+
+WITH_HOSTS = ("de17ab3f",)
+"""The releases that `record_hosts.py` has recorded too."""
 
 CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
 TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.

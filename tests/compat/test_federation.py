@@ -14,7 +14,7 @@ from tests.compat import record
 from tests.compat import record_federation as recorded
 
 
-@pytest.fixture(params=["1477fc8f", "ccc97dfb"])
+@pytest.fixture(params=["1477fc8f", "ccc97dfb", "de17ab3f"])
 def runs(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     return record.unpack(request.param, "federation", tmp_path)

@@ -14,11 +14,13 @@ from paceline import cli, federated
 from paceline._aliases import ALIASES
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
-from tests.compat import record, record_features, record_machines
+from tests.compat import record, record_features, record_hosts, record_machines
+from tests.support.terminals import execute
 
-each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729", "1477fc8f", "ccc97dfb"])
+each_release = pytest.mark.parametrize("release", ["83c5853", "79ad4ec", "5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f"])
 each_with_features = pytest.mark.parametrize("release", record.WITH_FEATURES)
 each_with_machines = pytest.mark.parametrize("release", record.WITH_MACHINES)
+each_with_hosts = pytest.mark.parametrize("release", record.WITH_HOSTS)
 
 
 @each_release
@@ -70,7 +72,7 @@ def key_paths(value, prefix=""):
     return key_paths(value[0], prefix) if isinstance(value, list) and value else set()
 
 
-@pytest.mark.parametrize("release", ["79ad4ec", "5ff8729", "1477fc8f", "ccc97dfb"])
+@pytest.mark.parametrize("release", ["79ad4ec", "5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f"])
 @pytest.mark.parametrize("name", record.RESUMED)
 def test_a_checkpoint_resumes(name, release, tmp_path):
     runs = record.unpack(release, "runs", tmp_path)
@@ -86,7 +88,7 @@ def test_a_split_models_checkpoint_resumes(name, release, tmp_path):
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
-@pytest.mark.parametrize("release", ["1477fc8f", "ccc97dfb"])
+@pytest.mark.parametrize("release", ["1477fc8f", "ccc97dfb", "de17ab3f"])
 def test_a_checkpoint_with_stage_files_resumes(release, tmp_path):
     runs = record.unpack(release, "features", tmp_path)
     (manifest,) = runs.glob("machines/cuts/*/manifest.json")
@@ -101,6 +103,23 @@ def test_a_checkpoint_of_machines_that_share_their_steps_resumes(name, release, 
     runs = record.unpack(release, "machines", tmp_path)
     run = paceline.launch(record_machines.train, resume=runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
+
+
+@each_with_hosts
+def test_a_compressed_sum_resumes_with_its_error_feedback(release, tmp_path):
+    runs = record.unpack(release, "hosts", tmp_path)
+    run = paceline.launch(record_hosts.train, resume=runs / "compressed")
+    torch.testing.assert_close(run.weights(), load_file(runs / "compressed.safetensors"))
+
+
+@each_with_hosts
+@pytest.mark.parametrize(("name", "flags"), [("range", ""), ("hosts", "--no-hosts")])
+def test_a_range_of_machines_resumes(name, flags, release, tmp_path):
+    runs = record.unpack(release, "hosts", tmp_path)
+    job = paceline.Run(runs / name).job
+    assert (job.fewest_machines, job.machines) == (1, 2)
+    execute(record_hosts.make_project(tmp_path), f"paceline run --resume {runs / name} {flags}")
+    torch.testing.assert_close(paceline.Run(runs / name).weights(), load_file(runs / f"{name}.safetensors"))
 
 
 @each_with_machines

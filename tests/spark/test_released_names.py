@@ -5,6 +5,6 @@ import pytest
 from tests.compat import record
 
 
-@pytest.mark.parametrize("release", ["1477fc8f", "ccc97dfb"])
+@pytest.mark.parametrize("release", ["1477fc8f", "ccc97dfb", "de17ab3f"])
 def test_released_names_and_parameters_remain(release: str) -> None:
     assert not record.broken_names(release, extra="spark")
