@@ -64,6 +64,10 @@ class DataError(PacelineError):
     """The loader cannot be split among the workers."""
 
 
+class ResumeError(PacelineError):
+    """The script cannot continue from the checkpoint as the uninterrupted run would."""
+
+
 class TrainError(PacelineError):
     """The user's train function raised."""
 
@@ -108,6 +112,10 @@ class ServerLost(PacelineError):
 
 class MachinesChanged(ServerLost):
     """A range of `machines` has lost a machine or takes one in. The run restarts, which does not count as a failure."""
+
+
+class CheckpointUnusable(ServerLost):
+    """An automatic restart cannot continue from its checkpoint. The run restarts again, from the beginning."""
 
 
 class TimedOut(PacelineError):

@@ -148,15 +148,25 @@ def make_folder(job: Job, stem: str = "") -> Path:
     return folder
 
 
-def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
+def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint | None:
     """Roll a run folder back to its newest checkpoint. Raises JobError if there is none, or it does not fit `job`.
 
-    The machines that join a served run may bring parts of that checkpoint on their own disks.
+    The machines that join a served run may bring parts of that checkpoint on their own disks. A script cannot skip
+    a training phase, so only a checkpoint of the first one counts. If all are of later ones, the result is None, and
+    the run starts from its beginning.
     """
     to_utf8(to_table(job))
     machines = job.machines if is_served and job.backend.saves_stages else 0
     checkpoint = checkpoint_folder.resumable(folder, machines, job.has_elastic_machines)
-    checkpoint.manifest.check_resumable()
+    if checkpoint.manifest.training_stage:
+        notice(f"the run was saved in training phase {checkpoint.manifest.training_stage + 1}, which it now repeats")
+        earlier = checkpoint_folder.newest_of_first_phase(folder)
+        if earlier is None:
+            checkpoint_folder.set_all_aside(folder)
+            resumed_runs.clear(folder)
+            _continue_with(job, folder)
+            return None
+        checkpoint = earlier
     before = Run(folder).job
     if checkpoint.manifest.plan is not None and not job.autotune:
         what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
@@ -168,12 +178,17 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint:
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
     checkpoint_folder.remove_newer(folder, checkpoint)
+    _continue_with(job, folder)
+    return checkpoint
+
+
+def _continue_with(job: Job, folder: Path) -> None:
+    """Make the folder that of a run which trains with these settings."""
     (folder / checkpoint_folder.MIRROR_MARK).unlink(missing_ok=True)
     if (weights := folder / "model.safetensors").exists():
         weights.replace(folder / "model.before.safetensors")
     with atomic_write(folder / "job.toml") as temporary:
         temporary.write_text(to_utf8(to_toml(job)), "utf-8")
-    return checkpoint
 
 
 @contextlib.contextmanager
@@ -182,7 +197,8 @@ def make_or_reopen(job: Job, resume: Path | None, is_served: bool = False) -> It
     folder = (resume or make_folder(job)).absolute()
     checkpoint_folder.check_run_folder(folder)
     with folder_lock.locked(folder):
-        yield folder, "" if resume is None else str(reopen(folder, job, is_served).folder)
+        checkpoint = None if resume is None else reopen(folder, job, is_served)
+        yield folder, "" if checkpoint is None else str(checkpoint.folder)
 
 
 def run_id(folder: Path) -> str:

@@ -13,8 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
 from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.errors import DataError, JobError, ModelError, OptimizerError, Suspended, TrainError
-from paceline.runtime.launch.failure_report import add_recovery_hint
+from paceline.errors import DataError, ModelError, OptimizerError, TrainError
 from paceline.runtime.launch.threads import launch_threads
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -148,7 +147,7 @@ def test_no_phase_follows_a_stop(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
-def test_only_the_first_phase_resumes(via: str, tmp_path: Path) -> None:
+def test_a_resume_repeats_the_later_phases(via: str, tmp_path: Path) -> None:
     fails_in = [0]
 
     def train(worker: Any) -> Any:
@@ -168,11 +167,13 @@ def test_only_the_first_phase_resumes(via: str, tmp_path: Path) -> None:
     job = jobs.load(folder / "job.toml")
     assert_saved(launch_threads(train, job, resume=folder).folder, train(None))
     assert checkpoint_folder.resumable(folder).manifest.training_stage == 1
-    with pytest.raises(JobError, match="saved in training phase 2"):
-        launch_threads(train, job, resume=folder)
-    (folder / "model.safetensors").unlink()
-    add_recovery_hint(error := Suspended("SIGTERM", "continue with --resume"), folder)
-    assert error.fix.startswith("a later training phase cannot resume")
+    first = checkpoint_folder.newest_of_first_phase(folder)
+    assert first is not None, "the checkpoints of the second phase have not replaced it"
+    assert_saved(launch_threads(train, job, resume=folder).folder, train(None))
+    for number in checkpoint_folder.committed(folder)[1:]:
+        checkpoint_folder.remove(folder, number)
+    assert checkpoint_folder.newest_of_first_phase(folder) is None
+    assert_saved(launch_threads(train, job, resume=folder).folder, train(None))
 
 
 def test_objects_of_an_ended_phase_do_not_train(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.errors import ModelError, OptimizerError
+from paceline.errors import OptimizerError, ResumeError
 from paceline.log import notice
 from paceline.model.optimizers import snapshot
 from paceline.model.optimizers.restorability import FreshOptimizer
@@ -135,7 +135,7 @@ def test_an_object_that_the_loop_creates_is_an_obstacle(kind, place, tmp_path, c
     is_warned = f"{WARNING}: the loop over the batches has created {kind}" in capfd.readouterr().err
     assert is_warned == (place == "in a batch")
     if is_warned:
-        with pytest.raises(ModelError, match=kind):
+        with pytest.raises(ResumeError, match=kind):
             launch_threads(train, resume=run.folder, **settings)
     else:
         launch_threads(train, resume=run.folder, **settings)

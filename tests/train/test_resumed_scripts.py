@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.errors import DataError, ModelError, SaveError
+from paceline.errors import DataError, ModelError, ResumeError, SaveError
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from tests.scripts.resumed import Noisy, Seen
@@ -132,7 +132,7 @@ def test_another_learning_rate_holds_and_its_schedule_resumes(
 
 def test_incompatible_resumes_raise(tmp_path: Path) -> None:
     folder = begun(tmp_path, lambda worker: plain(worker, folder=tmp_path / "run"))
-    with pytest.raises(DataError, match="ended before it reached epoch"):
+    with pytest.raises(ResumeError, match="ended before it reached epoch"):
         launch_threads(lambda worker: plain(worker, epochs=0), resume=folder, workers=1)
     with pytest.raises(DataError, match=r"another order of 18 examples in epoch . than before the run was resumed"):
         launch_threads(lambda worker: plain(worker, data=18), resume=folder, workers=1)

@@ -12,7 +12,7 @@ import functools
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -174,9 +174,19 @@ def adopt(run: Path, verified: Path, number: int, keep: int) -> None:
 def _prune(run: Path, newest_number: int, keep: int) -> None:
     there = [number for number in committed(run) if number <= newest_number]
     synced = [number for number in there if not (folder_of(run, number) / UNSYNCED).exists()]
+    # A later training phase cannot resume, so its checkpoints must not replace the last one that can.
+    resumable = [next(_of_first_phase(run, numbers), -1) for numbers in (there, synced)]
     for number in _numbers(run):
-        if number < newest_number and number not in there[:keep] + synced[:keep]:
+        if number < newest_number and number not in there[:keep] + synced[:keep] + resumable:
             remove(run, number)
+
+
+def _of_first_phase(run: Path, numbers: Iterable[int]) -> Iterator[int]:
+    """Yield those of these checkpoints whose manifests say that they are of the first training phase."""
+    for number in numbers:
+        with contextlib.suppress(SaveError, JobError):
+            if not load(folder_of(run, number)).manifest.training_stage:
+                yield number
 
 
 @functools.lru_cache(maxsize=1)
@@ -190,6 +200,14 @@ def remove_newer(run: Path, checkpoint: Checkpoint) -> None:
     for number in _numbers(run):
         if number <= checkpoint.manifest.number:
             break
+        if _manifest_path(folder_of(run, number)).exists():
+            set_aside(run, number)
+        remove(run, number)
+
+
+def set_all_aside(run: Path) -> None:
+    """Free all numbers, for a run that starts from its beginning again. Unfinished checkpoints are deleted."""
+    for number in _numbers(run):
         if _manifest_path(folder_of(run, number)).exists():
             set_aside(run, number)
         remove(run, number)
@@ -290,6 +308,16 @@ def newest(run: Path) -> Checkpoint | None:
     if problems:
         what = f"{run} has no complete checkpoint to resume from: {'; '.join(problems)}"
         raise JobError(what, "restore the files from a backup, or start a new run in another folder")
+    return None
+
+
+def newest_of_first_phase(run: Path) -> Checkpoint | None:
+    """Return the newest valid checkpoint that a script can reach without skipping a training phase, if any."""
+    for number in _of_first_phase(run, committed(run)):
+        with contextlib.suppress(SaveError):
+            checkpoint = load(folder_of(run, number))
+            integrity.verify(checkpoint.folder, checkpoint.manifest)
+            return checkpoint
     return None
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import last, replay
+from paceline.artifacts.events.reader import replay
 from paceline.atomic_files import atomic_write
 from paceline.errors import SaveError, WayTooLarge
 from paceline.protocol.membership.elastic import Handover
@@ -19,10 +19,19 @@ HANDOVER = "machines.json"
 
 def memory_restarts(folder: Path) -> int:
     """Return how often the current launcher has restarted the run because its first step ran out of memory."""
-    earlier = last(path := folder / "events" / "launcher.jsonl", ev.End)
-    return sum(
-        each.type == WayTooLarge.__name__ for each in replay(path, ev.Again) if not earlier or each.t > earlier.t
-    )
+    return sum(each.type == WayTooLarge.__name__ for each in _restarts(folder))
+
+
+def has_restarted(folder: Path) -> bool:
+    """Return whether the current launcher has restarted the run by itself, so that no user has asked for a resume."""
+    return bool(_restarts(folder))
+
+
+def _restarts(folder: Path) -> list[ev.Again]:
+    path = folder / "events" / "launcher.jsonl"
+    # A launcher begins by logging its job. One that was killed has logged no end.
+    since_s = max((each.t for kind in (ev.Job, ev.End) for each in replay(path, kind)), default=0.0)
+    return [each for each in replay(path, ev.Again) if each.t > since_s]
 
 
 def read_handover(folder: Path) -> Handover:

@@ -31,6 +31,13 @@ def rewind(folder: Path, number: int, saved_s: float) -> None:
             file.write(line)
 
 
+def clear(folder: Path) -> None:
+    """Empty each log but the launcher's, for a run that starts from its beginning again."""
+    for name, path in paths(folder).items():
+        if name != "launcher":
+            os.truncate(path, 0)
+
+
 def _find_end(path: Path, mark: re.Pattern[bytes], until_s: float | None) -> tuple[int, float | None]:
     """Return the end offset and time of the last event matching `mark`, or the offset reached at `until_s`."""
     end, at_s, offset = 0, None, 0

@@ -328,8 +328,13 @@ class CheckpointTracker:
         return self._updated_s is None or self._updated_s - self._committed_s < RECENT_S + 2 * self.longest_pause_s
 
     @property
+    def is_wanted(self) -> bool:
+        """Whether the job asks for checkpoints. Its launcher then restarts it, if need be from the beginning."""
+        return bool(self.every_updates or self.every_s or self.every_update)
+
+    @property
     def is_enabled(self) -> bool:
-        return bool(self.every_updates or self.every_s or self.every_update) and not self.is_refused
+        return self.is_wanted and not self.is_refused
 
     @property
     def blocks_updates(self) -> bool:

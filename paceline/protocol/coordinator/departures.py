@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from paceline.errors import PacelineError, TooFewMachines, WorkerLost
+from paceline.errors import CheckpointUnusable, PacelineError, TooFewMachines, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.actions import LEFT_ON_REQUEST, LEFT_WITH_CHECKPOINT, Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
@@ -82,6 +82,8 @@ class Departures:
         role, index = member
         # Machines that cannot hold the model have no weights to save, and would fail again if they simply rejoined.
         if member == ("worker", self.shutdown.saver) or failure.error == TooFewMachines.__name__:
+            return run.abort(failure.error, failure.what, failure.fix)
+        if failure.error == CheckpointUnusable.__name__:  # The launcher starts the run from its beginning.
             return run.abort(failure.error, failure.what, failure.fix)
         was_training = role == "worker" and run.phase == "running" and index in run.registered
         if role == "worker" and run.is_optional(index) and (run.unfinished - {index} or not was_training):
@@ -170,7 +172,7 @@ class Departures:
         try:
             run.training.backend.give_up_on(rank)
         except WorkerLost as lost:
-            restarts = run.checkpoints.is_enabled and run.on_loss == "restart" and not run.interrupted
+            restarts = run.checkpoints.is_wanted and run.on_loss == "restart" and not run.interrupted
             return run.abort("ServerLost" if restarts else "WorkerLost", lost.what, lost.fix)
         return []
 
@@ -274,7 +276,7 @@ class Departures:
         what = f"worker {rank} was lost ({reason}), and a Trainer, accelerate or Lightning loop needs all its workers"
         if run.is_pooled:
             what = f"{run.sigterm_on.get(rank) or 'a machine'} was lost ({reason})"
-        if run.checkpoints.is_enabled:  # The launcher answers ServerLost by restarting from the last checkpoint.
+        if run.checkpoints.is_wanted:  # The launcher answers ServerLost by restarting from the last checkpoint.
             return run.abort("ServerLost", what, f"see {run.logs.of(('worker', rank))}")
         if run.workers == 1:
             return []  # It may reconnect.
@@ -284,7 +286,7 @@ class Departures:
     def _restart_only_holder(self, rank: int, reason: str, now_s: float) -> list[Action]:
         """Restart from a checkpoint if the run's only worker held the model, and will not reconnect with it."""
         run = self.run
-        restarts = run.checkpoints.is_enabled and run.on_loss == "restart" and not run.interrupted
+        restarts = run.checkpoints.is_wanted and run.on_loss == "restart" and not run.interrupted
         is_only = run.registered.keys() == {rank} and run.phase == "running"
         if run.training is None or not (restarts and is_only) or rank in run.reconnect_s or self.absent:
             return []

@@ -70,7 +70,7 @@ class Preemption:
             return []
         was_suspending = checkpoints.last == checkpoints.number
         checkpoints.refuse()
-        out = [notice(f"this run saves no checkpoints: {reason}")]
+        out = [notice(f"this run saves no checkpoints: {reason}. After a failure, it loses all of its work")]
         out += broadcast(sorted(run.registered), m.CheckpointDue(-1))
         out += self._release(checkpoints.number, "no checkpoint was saved", "Interrupted")
         return out + (self._end_with_weights() if was_suspending else [])

@@ -12,9 +12,7 @@ from paceline.protocol.backends.initial_weights import InitialWeights
 from paceline.protocol.coordinator.startup import Startup
 from paceline.protocol.coordinator.state import RunState
 
-NOT_RESUMABLE = (
-    "checkpoints of a second or later training phase can be exported, but the run cannot resume or restart from them"
-)
+REPEATED = "a second training phase begins. A restart or resume repeats it, from the last checkpoint of the first phase"
 STOPPED = "training was stopped, so the script's next training phase does not start"
 
 
@@ -67,5 +65,5 @@ class TrainingPhases:
         self.startup.begin_phase()
         out.append(LogEvent("training_stage", {"index": run.training_phase}))
         if run.training_phase == 1 and run.checkpoints.is_enabled:
-            out.append(notice(NOT_RESUMABLE))
+            out.append(notice(REPEATED))
         return out + broadcast(ranks, m.PhaseEnded(sum(versions)))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from paceline.errors import (
+    CheckpointUnusable,
     Interrupted,
     MachinesChanged,
     PacelineError,
@@ -141,6 +142,8 @@ class Supervision:
         self._program_error: PacelineError | None = None
         self._checkpoint = self._furthest = checkpoint
         self._restarts = self._changes = 0
+        self._new_starts = 0
+        """How often the run has given up its checkpoints. It saves new ones each time, which are no progress."""
         self._exit_by_s = self._stop_by_s = self._active_s = math.inf
 
     def on_started(self, member: Member, incarnation: int = 0) -> None:
@@ -249,7 +252,9 @@ class Supervision:
             self._changes += 1
         else:
             self._restarts += 1
-        if self._restarts > MAX_RESTARTS or self._changes > MAX_CHANGES:
+        if isinstance(error, CheckpointUnusable):
+            self._new_starts += 1
+        if max(self._restarts, self._new_starts) > MAX_RESTARTS or self._changes > MAX_CHANGES:
             return False
         self._children.clear()
         self._checkpoint, self._exit_by_s = checkpoint, math.inf

@@ -67,6 +67,8 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     """The index of the worker's first process among the run's processes on its host. Older servers omit it."""
     memory_restarts: int = 0
     """How often the run has started again because its first step ran out of memory."""
+    is_restart: bool = False
+    """Whether the launcher has chosen `checkpoint` after a failure, and not the user."""
 
 
 class Rejoin(Message, frozen=True, tag="Rejoin"):

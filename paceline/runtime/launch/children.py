@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.restarts import memory_restarts
+from paceline.artifacts.events.restarts import has_restarted, memory_restarts
 from paceline.artifacts.live.progress import Progress
 from paceline.comm import transport
 from paceline.config.cpu_count import cores
@@ -138,6 +138,7 @@ class Children:
             threads=job.threads or (max(1, cores() // (job.workers * ranks)) if role == "worker" else 1),
             checkpoint=checkpoint,
             memory_restarts=memory_restarts(Path(self._common.folder)) if job.restarts_for_memory else 0,
+            is_restart=bool(checkpoint) and has_restarted(Path(self._common.folder)),
             identity=transport.identity_of(listener) if listener is not None else None,
             leader=f"unix:{self._common.leader}/{secrets.token_hex(4)}" if ranks > 1 else "",
         )

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.best_effort_file import UNRECORDED
 from paceline.artifacts.events.reader import replay
-from paceline.errors import PacelineError, ServerLost, Suspended, TrainError, by_name
+from paceline.errors import PacelineError, ResumeError, ServerLost, Suspended, TrainError, by_name
 from paceline.job import Job
 from paceline.protocol.lifecycle.supervision import Report
 from paceline.runtime.process.supervisor import Process
@@ -60,14 +59,13 @@ def run_error(job: Job, folder: Path, ended: list[Process], has_begun: bool = Fa
 
 def add_recovery_hint(error: BaseException, folder: Path) -> None:
     """Add the location of the saved weights, or the command to resume, to an error."""
+    if isinstance(error, ResumeError):  # The same resume would fail again.
+        error.fix += f". Or write the saved weights with `paceline export {folder} OUT`, and start a new run from them"
+        return
     if (folder / "model.safetensors").exists():
         hint = f"the weights so far are in {folder / 'model.safetensors'}"
-        if checkpoint_folder.any_saved(folder) and not _is_past_first_phase(folder):
+        if checkpoint_folder.any_saved(folder):
             hint += f"; continue from the last checkpoint with --resume {folder}"
-    elif _is_past_first_phase(folder):
-        hint = f"a later training phase cannot resume; write its saved weights with `paceline export {folder} OUT`"
-        if isinstance(error, Suspended):
-            error.fix = ""
     elif isinstance(error, Suspended):
         error.fix = f"continue with --resume {folder}"
         return
@@ -79,10 +77,3 @@ def add_recovery_hint(error: BaseException, folder: Path) -> None:
         error.fix = f"{error.fix}; {hint}" if error.fix else hint
     else:
         error.args = (hint,)
-
-
-def _is_past_first_phase(folder: Path) -> bool:
-    with contextlib.suppress(PacelineError):  # A damaged checkpoint is reported when it is used.
-        for number in checkpoint_folder.committed(folder)[:1]:
-            return checkpoint_folder.load(checkpoint_folder.folder_of(folder, number)).manifest.training_stage > 0
-    return False

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm import transport
-from paceline.errors import JobError, PacelineError, Suspended, exit_message
+from paceline.errors import CheckpointUnusable, JobError, PacelineError, Suspended, exit_message
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.join_handshake import download_checkpoint, request_slot
 from paceline.exchange.client.run_files import RemoteRunFolder, RunFolder
@@ -150,6 +150,7 @@ def acquire_slot(
         session=welcome.session,
         local_rank=welcome.local_rank,
         memory_restarts=welcome.memory_restarts,
+        is_restart=welcome.is_restart,
     )
     records = folder.append_path(f"events/worker-{spec.index}.jsonl")
     return Slot(spec, link, folder, EventLog(records, time.time if is_local else lambda: time.time() + skew_s))
@@ -196,7 +197,9 @@ class _ScriptLifetime:
             ):
                 session.finish(early=session.is_guest and isinstance(error, KeyboardInterrupt))
             else:
-                session.fail(error)
+                failed = session.fail(error)
+                if isinstance(failed, CheckpointUnusable):
+                    raise failed  # The script's own error would end the process, which must restart with the run.
                 if isinstance(error, Suspended):
                     with contextlib.suppress(Suspended):
                         self._then()

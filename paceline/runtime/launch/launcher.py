@@ -31,7 +31,7 @@ from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
 from paceline.config import unused_settings
 from paceline.config.cpu_count import cores
-from paceline.errors import Interrupted, JobError, PacelineError, Suspended, TooFewMachines
+from paceline.errors import CheckpointUnusable, Interrupted, JobError, PacelineError, Suspended, TooFewMachines
 from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
@@ -342,6 +342,8 @@ class Launcher:
         if not self._supervision.restart(server_recovery.restart_point(self.folder), lost):
             self._progress.restart(f"{lost.what}; giving up after repeated restarts from the same checkpoint")
             return False
+        if isinstance(lost, CheckpointUnusable):
+            checkpoint_folder.set_all_aside(self.folder)
         checkpoint, how = server_recovery.rewind(self.folder, self.job, is_served=not self._local_workers)
         self._log.write("again", lost=lost.what, how=how, type=type(lost).__name__)
         self._log.flush()  # The new processes count the restarts.

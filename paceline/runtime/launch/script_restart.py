@@ -17,7 +17,16 @@ from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
-from paceline.errors import Interrupted, JobError, NoPlace, RunRestarting, ScriptError, Suspended, WayTooLarge
+from paceline.errors import (
+    CheckpointUnusable,
+    Interrupted,
+    JobError,
+    NoPlace,
+    RunRestarting,
+    ScriptError,
+    Suspended,
+    WayTooLarge,
+)
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
 from paceline.protocol import messages as m
@@ -170,6 +179,8 @@ class RestartableJoin:
         group = self.joined.group  # The script of the machine that ran out of memory has raised PyTorch's error.
         if error is not None and group is not None and isinstance(group.failure.error, WayTooLarge):
             error = RestartRequired(group.failure.error.what)
+        if isinstance(error, CheckpointUnusable):
+            error = RestartRequired(error.what)
         if not isinstance(error, RestartRequired) or os.getpid() != self._pid or not self._invitation:
             return None
         if isinstance(error, RankTaken) and self._has_fixed_rank:

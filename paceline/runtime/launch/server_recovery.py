@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_types as ev
+from paceline.artifacts.events import resumed_runs
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.events.reader import last, replay
 from paceline.artifacts.events.restarts import read_handover
@@ -16,16 +16,11 @@ from paceline.job import Job
 
 
 def restart_point(folder: Path) -> int:
-    """Return the number of the checkpoint that a restart would resume, or -1.
-
-    Raises:
-        JobError: The newest checkpoint is of a later training phase.
-    """
+    """Return the number of the checkpoint that a restart would resume, or -1."""
     found = next(iter(checkpoint_folder.pending(folder)), None) or checkpoint_folder.newest(folder)
-    if found is None:
-        return -1
-    found.manifest.check_resumable()
-    return found.manifest.number
+    if found is not None and found.manifest.training_stage:
+        found = checkpoint_folder.newest_of_first_phase(folder)
+    return -1 if found is None else found.manifest.number
 
 
 def bring_back_checkpoints(folder: Path) -> None:
@@ -40,8 +35,10 @@ def rewind(folder: Path, job: Job, is_served: bool) -> tuple[str, str]:
     try:
         again = reopen(folder, job, is_served)
     except JobError:  # nothing is saved yet
-        _clear_events(folder)
-        return "", f"from the beginning: there is no checkpoint, so {known} updates are lost"
+        again = None
+    if again is None:
+        resumed_runs.clear(folder)
+        return "", f"from the beginning: there is no checkpoint to continue from, so {known} updates are lost"
     lost = max(0, known - (saved := sum(again.manifest.versions)))
     how = f"from checkpoint {again.manifest.number} at update {saved}, repeating {lost} update{'s' * (lost != 1)}"
     return str(again.folder), how
@@ -54,9 +51,3 @@ def _updates(folder: Path) -> int:
     updates = replay(files["server-0"], ev.Update) if "server-0" in files else ()
     versions = {event.optimizer_index: event.version for event in updates}
     return max([sum(versions.values()), *(step.version + 1 for step in steps if step)])
-
-
-def _clear_events(folder: Path) -> None:
-    for name, path in paths(folder).items():
-        if name != "launcher":
-            os.truncate(path, 0)

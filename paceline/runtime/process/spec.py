@@ -53,6 +53,8 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """The index that server 0 has given a joined worker's first process within its host."""
     memory_restarts: int = 0
     """How often the run has started again because its first step ran out of memory."""
+    is_restart: bool = False
+    """Whether the launcher has chosen `checkpoint` after a failure, and not the user."""
 
     @property
     def name(self) -> str:

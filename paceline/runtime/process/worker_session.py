@@ -24,7 +24,7 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.artifacts.live.joined_status import joined_status
 from paceline.comm import transport
 from paceline.comm.emulation.namespaces import TrafficCounter
-from paceline.errors import PacelineError, Stopped, TrainError
+from paceline.errors import CheckpointUnusable, PacelineError, Stopped, TrainError
 from paceline.exchange.client.interrupts import Interrupts, runs_script
 from paceline.exchange.client.reconnection import Reconnector
 from paceline.exchange.client.run_files import RunFolder
@@ -86,6 +86,7 @@ class Session:
         self.is_guest = is_guest
         self.interrupts = interrupts
         self._job, self._log = job, log
+        self._is_restart = spec.is_restart
         self._folder = folder
         self._threads = 0 if link is None else spec.threads
         """A joining worker's initial thread count, or 0 if the launcher chose it."""
@@ -203,6 +204,8 @@ class Session:
             mine = TrainError(f"{self._name}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
         mine = self._parts.explain_memory(error, self._job, self.worker.version + 1) or mine
+        if self._is_restart and self._state.replay.is_cause_of(error):
+            mine = CheckpointUnusable(f"the checkpoint cannot be resumed: {mine.what}", mine.fix)
         if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
             self._log.write_error(mine, text)
             self._report_failure(mine)

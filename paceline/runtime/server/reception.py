@@ -13,7 +13,7 @@ from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Slot
 from paceline.artifacts.events.reader import replay
-from paceline.artifacts.events.restarts import memory_restarts
+from paceline.artifacts.events.restarts import has_restarted, memory_restarts
 from paceline.artifacts.run import run_id
 from paceline.comm import transport
 from paceline.comm.transport import Link
@@ -87,6 +87,7 @@ class Reception:
                 run_id(self._folder) if must_meet else "",
                 local_rank,
                 memory_restarts(self._folder) if hello.leads_machines else 0,
+                is_restart=resumed is not None and has_restarted(self._folder),
             )
         )
 

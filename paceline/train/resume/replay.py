@@ -20,7 +20,7 @@ import torch
 
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
-from paceline.errors import DataError, ModelError
+from paceline.errors import OptimizerError, PacelineError, ResumeError
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange
@@ -42,6 +42,8 @@ SAVED_ALONE = (
     "start afresh"
 )
 
+ERRORS_OF_THE_HOST = (OSError, MemoryError, torch.OutOfMemoryError, SystemExit)
+
 
 class Replay:
     """Holds the position at which a worker enters the run, and the state to load there.
@@ -54,6 +56,7 @@ class Replay:
             - "source" and "bookmark": what the source of batches, and a loader with its own state, need to continue.
             - "began" and "start": the global random states and the loader's own, from before the epoch's shuffle.
             - "ahead": the random states from before a batch that was read ahead, or None.
+        has_skipped_epoch: Whether the script has had an epoch without batches.
         on_end: Is called when the replay ends, before the components are loaded.
     """
 
@@ -64,6 +67,7 @@ class Replay:
         self, rank: int, client: Client, folder: RunFolder, components: Components, checkpoint: Checkpoint | None
     ) -> None:
         self.position: Any = None
+        self.has_skipped_epoch = False
         self.on_end: Callable[[], None] = lambda: None
         self._rank = rank
         self._client = client
@@ -159,7 +163,7 @@ class Replay:
         return saved
 
     def restore_checkpoint(self) -> None:
-        """End the replay of a resumed worker. Raises ModelError if the script lacks one of the saved objects."""
+        """End the replay of a resumed worker. Raises ResumeError if the script lacks one of the saved objects."""
         # This loads the run's weights, because the checkpoint already has the edits that the replay has repeated.
         self._client.run(self._client.protocol.finish_replay())
         self.on_end()
@@ -170,19 +174,30 @@ class Replay:
             saved.pop(name, None)
         unknown = sorted(saved.keys() - components.keys())
         if unknown:
-            raise ModelError(
+            raise ResumeError(
                 f"the run was saved with {', '.join(unknown)}, which the script no longer has",
                 "create and keep the same objects as in the first run, before the first batch",
             )
         _load_all(components, saved)
 
     def check_resumed(self) -> None:
-        """Raise DataError if the script has ended before it reached the saved position."""
+        """Raise ResumeError if the script has ended before it reached the saved position."""
         if self._to_restore:
-            raise DataError(
+            raise ResumeError(
                 f"the script ended before it reached epoch {self.position['epoch']}, where the run was resumed",
                 REPLAY_FIX,
             )
+
+    def is_cause_of(self, error: BaseException) -> bool:
+        """Return whether the script's error probably comes from resuming, so that a new start would not meet it."""
+        if isinstance(error, ResumeError):
+            return True
+        if not self._to_restore:
+            return False
+        if isinstance(error, PacelineError):
+            return isinstance(error, OptimizerError)  # The optimizer's state has an object that its steps create.
+        # The code after an epoch without batches may divide by their number, or read the last one's loss.
+        return self.has_skipped_epoch and not isinstance(error, ERRORS_OF_THE_HOST)
 
     # From a progress report -------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from types import CodeType, FrameType
 
-from paceline.errors import ScriptError
+from paceline.errors import ResumeError, ScriptError
 from paceline.train.resume.script_frames import LIBRARIES, frames, module_of, package_of
 
 STORES = {"STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "STORE_FAST_LOAD_FAST"}
@@ -32,11 +32,11 @@ def counters() -> dict[str, int]:
 
 
 def check_counters(saved: Mapping[str, int]) -> None:
-    """Raise ScriptError if a `for` loop would repeat iterations that were made before the checkpoint."""
+    """Raise ResumeError if a `for` loop would repeat iterations that were made before the checkpoint."""
     for key, value in counters().items():
         if value < saved.get(key, value):
             function, name = key.split()
-            raise ScriptError(
+            raise ResumeError(
                 f"`for {name} in ...` in {function} is at {value} after resuming, but was at {saved[key]}",
                 f"write `for {name} in worker.steps(n)` in place of range(n), and resume again",
             )

@@ -148,6 +148,7 @@ class WorkerState:
 
         The script still steps its schedulers in such an epoch, but not its optimizers.
         """
+        self.replay.has_skipped_epoch = True
         self._suppress_step_order_warning()
 
     def _suppress_step_order_warning(self) -> None:
@@ -157,7 +158,7 @@ class WorkerState:
                 mark_stepped(scheduler.optimizer)
 
     def restore(self) -> None:
-        """End the replay, and load the run's state. Raises ModelError if the script lacks a checkpoint's object."""
+        """End the replay, and load the run's state. Raises ResumeError if the script lacks a checkpoint's object."""
         self._suppress_step_order_warning()
         if self.replay.is_joining:  # The worker is restarted or late, and has no checkpoint to resume from.
             self.begin_pass()  # A worker may enter between two epochs, before any pass has recorded initial values.
