@@ -9,7 +9,6 @@ from paceline import advice
 from paceline.config import combinations
 from paceline.errors import ScriptError
 from paceline.runtime.api.join import join
-from paceline.runtime.launch.joined_program import end_stopped_program
 from paceline.runtime.program.channel import Channel
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import Lockstep
@@ -49,7 +48,6 @@ def adopted_worker(front_end: str) -> BaseWorker:
         advice.has_worker = False
         channel.report_unmodified()
     lockstep = lockstep_for(front_end, None)
-    lockstep.on_stopped = end_stopped_program
     if (channel := Channel.of_this_process()) is not None:
         lockstep.on_training = lambda is_training: channel.report_training(is_training, lockstep.loop.has_only_copy)
     return lockstep.worker

@@ -474,7 +474,8 @@ class BaseWorker(ABC):
     def stop(self) -> None:
         """End training for all workers, after one more step of each optimizer.
 
-        Then `stopped` is True and loaders yield no more batches. A further step or epoch exits the train function.
+        Then `stopped` is True, and loaders, `epochs` and `steps` end, so that the code after the loop runs. Any other
+        loop must break on `stopped`, because a further step or pass exits the train function.
 
         Raises:
             ModelError: The model is not prepared yet.

@@ -239,7 +239,7 @@ class Preparation:
         optimizers = [self._wrappers.get(id(each)) or self._wrap_optimizer(each) for each in self._optimizers]
         for optimizer_index, optimizer in enumerate(optimizers):
             optimizer.attach(
-                functools.partial(stepper.step, optimizer_index),
+                functools.partial(stepper.step_for_script, optimizer_index),
                 functools.partial(self._context.exchange.optimizer_state, optimizer_index),
                 stepper.windows[optimizer_index].tables,
                 functools.partial(stepper.on_zero_grad, optimizer_index),

@@ -136,6 +136,11 @@ class Stepper:
         elif context.loader is None:  # A prepared loader raises Ctrl-C between batches instead.
             context.client.raise_if_interrupted()
 
+    def step_for_script(self, optimizer_index: int, skipped: bool = False) -> None:
+        """Make the script's `optimizer.step()`. Raises CutShort afterwards if the user has stopped the run."""
+        self.step(optimizer_index, skipped)
+        self._in_flight.raise_if_cut_short()
+
     def _contribute(self, optimizer_index: int, skipped: bool) -> None:
         """Weigh the gradient. Accumulate it, or exchange it and finish the step."""
         context = self._context
@@ -178,6 +183,7 @@ class Stepper:
 
     def _raise_if_stopped(self, optimizer_index: int) -> None:
         """Raise Stopped if training has ended, unless this step completes work that the loop had begun."""
+        self._in_flight.raise_if_cut_short()
         has_ended = self._in_flight.stopped and not self._in_flight.has_pending_work
         if has_ended and optimizer_index not in self._may_step_after_stop:
             raise Stopped

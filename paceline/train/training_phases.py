@@ -56,6 +56,7 @@ def _barrier(context: WorkerContext, has_loaded: bool) -> int:
     reply: m.PhaseEnded = context.client.run(context.client.protocol.end_phase(has_loaded))
     if reply.stop:
         context.in_flight.stopped = True
+        context.in_flight.raise_if_cut_short()
         raise Stopped
     return reply.updates
 

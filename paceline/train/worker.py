@@ -26,6 +26,7 @@ from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
+from paceline.protocol.worker.requests import CutShort
 from paceline.train import training_phases
 from paceline.train.base_worker import BaseWorker, Kept
 from paceline.train.context import WorkerContext
@@ -136,6 +137,10 @@ class Worker(BaseWorker):
         return self._context.in_flight.stopped
 
     @property
+    def _is_cut_short(self) -> bool:
+        return self._context.in_flight.is_cut_short
+
+    @property
     def steps_locally(self) -> bool:
         return self._context.exchange.steps_locally
 
@@ -149,6 +154,7 @@ class Worker(BaseWorker):
         prepared = self._wrap(preparation)
         if is_first:
             self.on_prepared(result)
+        self._context.in_flight.raise_if_cut_short()
         return prepared[0] if len(prepared) == 1 else prepared
 
     def _wrap(self, preparation: Preparation) -> tuple[Any, ...]:
@@ -190,6 +196,8 @@ class Worker(BaseWorker):
         self._stepper.expected.epochs = len(range(*bounds))
         context, loops = self._context, self._context.loops
         for epoch in context.progress.epochs(range(*bounds)):
+            if self._has_loop_ended():
+                break
             loops.on_epoch()
             if context.loader is not None:
                 context.loader.between_epochs()
@@ -207,7 +215,12 @@ class Worker(BaseWorker):
             self._context.loader.paces_schedulers = False  # every worker makes the same number of steps
         if not stepper.expected.steps:
             stepper.expected.steps = -(-len(steps) // self.job.accumulate) * (stepper.expected.epochs or 1)
-        return self._context.progress.steps(steps, self._context.loops.run(steps, lambda: self.stopped))
+        return self._context.progress.steps(steps, self._context.loops.run(steps, self._has_loop_ended))
+
+    def _has_loop_ended(self) -> bool:
+        """Return whether a script's `stop()` has ended training. Raises CutShort if the user has."""
+        self._context.in_flight.raise_if_cut_short()
+        return self.stopped
 
     def expect_steps(self, steps: int) -> None:
         if not steps >= 1:
@@ -265,6 +278,7 @@ class Worker(BaseWorker):
             self._context.exchange.wait()
             if self.steps_locally:
                 self._context.exchange.refresh()
+            self._context.in_flight.raise_if_cut_short()
 
     def all_gather(
         self, name: str, value: Any = None, timeout_s: float = 1800.0, *, per_rank: bool = False
@@ -377,6 +391,9 @@ class Joined(Worker):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
+        if isinstance(error, CutShort):  # That is no failure, but the code after the block must not run either.
+            self._leave(None)
+            return False
         self._leave(error)
         return isinstance(error, Stopped)
 

@@ -160,7 +160,7 @@ def test_machines_keep_their_ranks_when_they_return_in_another_order(machines):
     machines.wait_until_training(2)
     assert cli.run(["stop", str(machines.folder)]) == 0
     assert [process.wait(HANGS_S) for process in processes] == [130, 0, 0]
-    assert all(machines.output(machine, "first").count("partly trained model") == 1 for machine in "ab")
+    assert all(machines.output(machine, "first").count("ends inside its training loop") == 1 for machine in "ab")
 
     machines.hurry()
     processes = [machines.start("server", "-m", "paceline", "serve", "--resume", machines.folder)]

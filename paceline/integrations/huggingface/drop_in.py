@@ -44,10 +44,7 @@ class _DropInTrainer(Base):
             host_gpus.warn_of_smaller_batch(self.args.per_device_train_batch_size, job.max_workers * job.parallel.fsdp)
         if self._lockstep.worker.job.main_process == "first":  # Trainer has created it only on machine 0.
             os.makedirs(self.args.output_dir, exist_ok=True)
-        output = super().train(*args, **kwargs)
-        if self._lockstep.worker.stopped:  # between two epochs
-            self._lockstep.on_stopped()
-        return output
+        return super().train(*args, **kwargs)
 
 
 class Accelerator(accelerator.Accelerator):

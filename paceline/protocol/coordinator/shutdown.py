@@ -13,10 +13,7 @@ RANK_ZERO_MISSING = (
     "rank 0 left before the end of its script, so the later code under `if worker.rank == 0:` has not run on any "
     "worker. The run folder has the final weights, in model.safetensors"
 )
-STOPPED_EARLY = (
-    "the run was stopped on the machine that started it, so training ends early. "
-    "If the script's code after its training loop still runs, it sees a partly trained model"
-)
+STOPPED_EARLY = "the run was stopped on the machine that started it, so the script ends inside its training loop"
 
 
 class Shutdown:
@@ -34,8 +31,13 @@ class Shutdown:
         if run.phase in ("saving", "ended"):
             return []
         if run.training is not None and run.phase == "running" and run.unfinished:
-            joined = [] if run.training.updates.stopping else sorted(filter(run.admission.is_external, run.unfinished))
-            return broadcast(joined, m.Notice(STOPPED_EARLY)) + run.training.receive(min(run.unfinished), 0, m.Stop())
+            if run.training.updates.stopping:  # A script that has called `stop()` is at its ordinary end.
+                return []
+            run.training.is_cut_short = True
+            workers = sorted(run.unfinished)
+            out = broadcast(filter(run.admission.is_external, workers), m.Notice(STOPPED_EARLY))
+            out += broadcast(workers, m.RunStopped())
+            return out + run.training.receive(workers[0], 0, m.Stop())
         if run.standby:
             return self.end_without_workers("", "")
         is_saved = run.checkpoints.number > 0 and run.checkpoints.is_recent

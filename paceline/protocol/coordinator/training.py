@@ -47,6 +47,8 @@ class Training:
         self.epochs = updates.epochs
         self.checkpoints = updates.checkpoints
         self.progress = updates.progress
+        self.is_cut_short = False
+        """Whether the user, and not a script, has stopped training."""
         self._was_resumed = False
         self._deadlocks = DeadlockBreaker(updates)
         self._duplicates = DuplicateDataDetector()
@@ -118,6 +120,8 @@ class Training:
             out += updates.tuner.join(newcomers, updates.workers)
         if self.checkpoints.is_due:
             out += broadcast(newcomers, m.CheckpointDue(self.checkpoints.number))
+        if self.is_cut_short:
+            out += broadcast(newcomers, m.RunStopped())
         release = m.Release(
             -1,
             updates.versions[0],

@@ -31,7 +31,7 @@ MESSAGES = (
     | FlushStaged | DropGradient | SendWeights | ResolveEdit | SendOptimizerState | ForgetWorker | SaveTables
     | TablesSaved | Shutdown | LeaseExpired | Interrupted | AllReduceStarted | Group | ContributeZeros | GroupBroken
     | Welcome | WriteFile | FileWritten | CaughtUp | StateCaptured | Suspend | ReadFile | FileData | CheckpointDue
-    | CannotSaveAlone
+    | CannotSaveAlone | RunStopped
     | CannotCheckpoint | RequestCheckpoint | CheckpointDone | NextCheckpoint | CheckpointOffer | StageFailed
     | SaveCheckpoint | CheckpointSaved | AwaitingRelease | AverageModels | Halt | Halted | SnapshotTaken | WriteArchive
     | ArchiveWritten | Archived | HoldsInitial | Gather | Gathered | Probe | Timing | SyncPlan | UseCodec | Relay

@@ -148,6 +148,10 @@ class Halt(Message, frozen=True, tag="Halt"):
     over: bool = False
 
 
+class RunStopped(Message, frozen=True, tag="RunStopped"):
+    """The user, and not a script, has stopped the run. This precedes the first message that has `stop` set."""
+
+
 class Goodbye(Message, frozen=True, tag="Bye"):
     """The worker may exit. With `save`, it first receives the final weights at `versions` and writes them."""
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from paceline.errors import Stopped, StopRequested
 from paceline.protocol import messages as m
 
 
@@ -50,6 +51,16 @@ Result = TypeVar("Result")
 Coroutine = Generator[Command, Any, Result]
 
 
+class CutShort(Stopped):
+    """Ends a script inside its training loop, with exit code 130, because the user has stopped the run.
+
+    It is no KeyboardInterrupt, since scripts catch that one in order to go on to their final code.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(StopRequested.exit_code)
+
+
 class WeightSync:
     """The backend operations that `WorkerProtocol` needs to keep the weights current. The defaults do nothing."""
 
@@ -86,6 +97,8 @@ class WorkerProtocol:
     weights: WeightSync = field(default_factory=WeightSync)
     stopped: bool = False
     """Whether training has ended for this worker."""
+    is_run_stopped: bool = False
+    """Whether the user has stopped the run. This is known before `stopped`, and the script must then not go on."""
     has_asked_to_stop: bool = False
     timed_out: bool = False
     """Whether the coordinator has timed this worker out."""
@@ -115,6 +128,9 @@ class WorkerProtocol:
         match message:
             case m.LeaseExpired():
                 self.timed_out = True
+                return
+            case m.RunStopped():
+                self.is_run_stopped = True
                 return
             case m.Batch(grant):
                 self._last_assigned = grant
@@ -155,13 +171,14 @@ class WorkerProtocol:
         """Return whether an assignment is still valid, which it is not after a rejoin."""
         return grant is None or grant > self._last_revoked
 
-    def status(self) -> tuple[int, bool, int]:
+    def status(self) -> tuple[int, bool, bool, int]:
         """Return the state that the training loop reads, for `mirror`."""
-        return self.incarnation, self.stopped, self._last_revoked
+        return self.incarnation, self.stopped, self.is_run_stopped, self._last_revoked
 
-    def mirror(self, incarnation: int, stopped: bool, last_revoked: int) -> None:
+    def mirror(self, incarnation: int, stopped: bool, is_run_stopped: bool, last_revoked: int) -> None:
         """Take the leader's `status` on another rank of a split worker."""
         self.incarnation, self.stopped, self._last_revoked = incarnation, stopped, last_revoked
+        self.is_run_stopped = is_run_stopped
 
     # Rejoining --------------------------------------------------------------------------------------------------------
 

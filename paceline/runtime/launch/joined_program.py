@@ -38,16 +38,10 @@ def join_program() -> Joined:
     worker = begin(
         joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts, is_harmless=joining.is_harmless
     )
+    joining.worker = worker
     sys.excepthook = print_error  # The supervisor prints paceline's errors, and sets the exit code.
     rng_state.restore(random_states)
     return worker
-
-
-def end_stopped_program() -> None:
-    """End the program as Ctrl-C would. Otherwise it would save, or publish, a partly trained model as its result."""
-    if (channel := Channel.of_this_process()) is not None:
-        channel.report_end(StopRequested(STOPPED))
-    raise SystemExit(StopRequested.exit_code)
 
 
 class _ProgramJoin(RestartableJoin):
@@ -55,6 +49,7 @@ class _ProgramJoin(RestartableJoin):
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self.interrupts = channel, Interrupts()
+        self.worker: Joined | None = None
         given, options = channel.assignment, channel.assignment.options
         machine, rank = MachineOptions.parse(options.get("memory"), options.get("stage_folder", "")), -1
         if given.job["machines"] > 1:
@@ -81,6 +76,8 @@ class _ProgramJoin(RestartableJoin):
             self._channel.report_end(error)
         elif isinstance(error, KeyboardInterrupt) or self.interrupts.was_received:
             self._channel.report_end(StopRequested(f"{STOPPED} by Ctrl-C"))
+        elif error is None and self.worker is not None and self.worker._is_cut_short:  # noqa: SLF001
+            self._channel.report_end(StopRequested(STOPPED))
         else:
             self._channel.report_end(None if error is None else TrainError(f"{type(error).__name__}: {error}"))
 

@@ -11,11 +11,13 @@ import msgspec
 from paceline.errors import PacelineError, ScriptError, Stopped, TrainError, WorkerLost, by_name
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.mesh import RankMesh
-from paceline.protocol.worker.requests import LeaseExpired
+from paceline.protocol.worker.requests import CutShort, LeaseExpired
 
 Result = TypeVar("Result")
 
-SIGNALS: dict[str, type[BaseException]] = {cls.__name__: cls for cls in (LeaseExpired, Stopped, KeyboardInterrupt)}
+SIGNALS: dict[str, type[BaseException]] = {
+    cls.__name__: cls for cls in (LeaseExpired, Stopped, CutShort, KeyboardInterrupt)
+}
 """Exceptions that steer a worker and carry no text."""
 
 

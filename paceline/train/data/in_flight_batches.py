@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from paceline.errors import DataError
-from paceline.protocol.worker.requests import WorkerProtocol
+from paceline.protocol.worker.requests import CutShort, WorkerProtocol
 from paceline.train.data.batch_grants import BatchGrants
 from paceline.train.data.batch_history import BatchHistory
 from paceline.train.data.batch_weigher import BatchWeigher
@@ -83,6 +83,19 @@ class InFlightBatches:
     @stopped.setter
     def stopped(self, stopped: bool) -> None:
         self._protocol.stopped = stopped
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether training has ended because the user has stopped the run."""
+        return self._protocol.stopped and self._protocol.is_run_stopped
+
+    def raise_if_cut_short(self) -> None:
+        """End the script, whose later code would take a partly trained model for the result.
+
+        Each call that can learn of the stop does this before it returns, so that no loop ends as if it had finished.
+        """
+        if self.is_cut_short:
+            raise CutShort
 
     # The events of a loop ---------------------------------------------------------------------------------------------
 

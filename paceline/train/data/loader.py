@@ -14,6 +14,7 @@ The global `pace` makes per-batch schedulers take `len(loader)` steps in an epoc
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -184,6 +185,7 @@ class EpochIterator:
         this_pass = object()
         self._current_pass = this_pass
         was_read = False
+        is_exiting = sys.is_finalizing  # A script that exits with an open pass closes it when modules are gone.
         try:
             while not self._is_epoch_over:  # This repeats if the worker gets another's batch while it waits.
                 for batch in self._yield_batches():
@@ -201,10 +203,11 @@ class EpochIterator:
                 if self._in_flight.has_batches_left_to_compute:
                     return
                 self._wait_for_epoch_end()
+            self._in_flight.raise_if_cut_short()
             if was_read and not self._has_trained_in_pass() and not self._in_flight.stopped:
                 self._warn_partial_evaluation()
         finally:
-            if self._current_pass is this_pass:  # Otherwise a later pass has already cleaned up after this one.
+            if self._current_pass is this_pass and not is_exiting():  # A later pass may have cleaned up already.
                 self._leave()
 
     def _open_training_pass(self) -> None:

@@ -62,7 +62,6 @@ class Lockstep(Peers):
         batch: The current micro-batch.
         evaluated: The `EvaluationBatch` that is being computed, if any.
         has_read_in_full: Whether all workers have just evaluated all of the same data.
-        on_stopped: Is called on all workers at the end of an epoch in which the run was stopped.
         on_training: Gets True when a training phase begins, and False when it has ended.
     """
 
@@ -71,7 +70,6 @@ class Lockstep(Peers):
         self.backward_passes = 0
         self.batch = BatchInfo()
         self.evaluated: Any = None
-        self.on_stopped: Callable[[], object] = lambda: None
         self.on_training: Callable[[bool], object] = lambda _: None
         self.has_read_in_full = self._has_process_group = False
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
@@ -155,8 +153,6 @@ class Lockstep(Peers):
         present = self.gather("end of training data")
         for rank in sorted({rank % self.worker.job.workers for rank in range(self.world) if rank not in present}):
             notice(f"worker {rank} has left the run, and no other worker trains on its share of the data")
-        if self.worker.stopped:
-            self.on_stopped()
 
     def end_training(self) -> None:
         """Note that the library has made its last step. Another machine's failure then no longer fails the run."""
