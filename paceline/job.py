@@ -39,6 +39,9 @@ _NAMES_WORKERS = "_names_workers"
 _NAMES_VIA = "_names_via"
 """The attribute that tells whether a job was given a backend, rather than none or "auto"."""
 
+_NAMES_SEED = "_names_seed"
+"""The attribute that tells whether a job was given a `seed`. `paceline run` draws one otherwise."""
+
 _NAMES_SAVE_EVERY = "_names_save_every"
 """The attribute that tells whether a job was given `save_every`, whose default depends on the command."""
 
@@ -61,6 +64,7 @@ def _accepting_aliases(cls: Any) -> Any:
         order = _FIRST_RELEASE_ORDER.split() if is_first_release else values.field_types(cls)
         named, keys = dict(zip(order, positional, strict=False)), canonical_keys(keys)
         vars(self)[_NAMES_WORKERS] = "workers" in named | keys
+        vars(self)[_NAMES_SEED] = "seed" in named | keys
         vars(self)[_NAMES_SAVE_EVERY] = "save_every" in keys
         for given in (named, keys):
             if str(given.get("via")).strip().lower() == "auto":
@@ -124,7 +128,8 @@ class Job:
     accumulate: int = 1
     """The number of micro-batches per step in loops that use `worker.accumulate()`."""
     seed: int = 0
-    """Seeds the order of the examples. Each worker's random state is seeded with `seed + rank`."""
+    """Seeds a script that sets no seed itself. `paceline run` on `machines` draws a new one for each run by default.
+    Several workers get their order of examples from it, and the random state `seed + rank`."""
     on_loss: Literal["auto", "stop", "continue", "restart"] = "auto"
     """What happens when a worker fails: "stop" the run, "continue" with the others, or "restart" it (in a served run,
     admit a replacement). "restart" also resumes from the last checkpoint when a server fails. "auto" means "restart"
@@ -391,6 +396,11 @@ class Job:
         return bool(vars(self)[_NAMES_WORKERS])
 
     @property
+    def names_seed(self) -> bool:
+        """Whether `seed` was given, rather than left to the command's default."""
+        return bool(vars(self)[_NAMES_SEED])
+
+    @property
     def names_save_every(self) -> bool:
         """Whether `save_every` was given, rather than left to the command's default."""
         return bool(vars(self)[_NAMES_SAVE_EVERY])
@@ -496,7 +506,7 @@ def job(base: Job | None = None, **changes: Any) -> Job:
     if "machines" in changes:  # A fixed number replaces a range.
         changes.setdefault("fewest_machines", 0)
     base = base or Job()
-    was_named = {"workers": base.names_workers, "save_every": base.names_save_every}
+    was_named = {"workers": base.names_workers, "save_every": base.names_save_every, "seed": base.names_seed}
     kept = {name: getattr(base, name) for name in names if was_named.get(name, True)}
     return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
 

@@ -35,7 +35,7 @@ MAX_SLOWDOWN = 2.0
 WINDOW_STEPS = 3
 """The median of so many consecutive steps leaves out an evaluation or a checkpoint."""
 
-KEPT_SETTINGS = ("listen", "advertise", "tls", "network", "seed", "threads", "precision", "log_with")
+KEPT_SETTINGS = ("listen", "advertise", "tls", "network", "threads", "precision", "log_with")
 """These mean the same for workers, so the suggested command repeats them."""
 
 
@@ -187,8 +187,8 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
 def workers_command(job: Job) -> str:
     """Return the command that runs the job's program with one worker on each machine.
 
-    >>> workers_command(Job(machines=3, workers=1, seed=7, command=["python", "train.py", "--prompt", "a dog"]))
-    "paceline run --workers 3 --seed 7 -- python train.py --prompt 'a dog'"
+    >>> workers_command(Job(machines=3, workers=1, threads=7, command=["python", "train.py", "--prompt", "a dog"]))
+    "paceline run --workers 3 --threads 7 -- python train.py --prompt 'a dog'"
     """
     words = ["paceline", "run", "--workers", str(job.machines)]
     default = Job()

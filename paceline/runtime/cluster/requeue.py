@@ -92,6 +92,11 @@ def open_folder(
         yield folder, checkpoint
 
 
+def continued_folder(job: Job, attempt: Attempt | None) -> Path | None:
+    """Return the folder of an earlier attempt at this run, if there is one."""
+    return None if attempt is None else _earlier_folder(job, attempt)
+
+
 def _locate(job: Job, attempt: Attempt) -> tuple[Job, Path | None, Attempt]:
     """Return the job with its folder's name, the folder to resume if any, and the attempt to record.
 
@@ -146,7 +151,8 @@ def _read_updated(folder: Path, job: Job, attempt: Attempt) -> Attempt:
     earlier = _read(folder)
     with contextlib.suppress(JobError):
         stored = read_toml(folder / "job.toml", "job file")
-        table = {key: value for key, value in jobs.to_table(job).items() if key in stored}
+        today = jobs.to_table(job)
+        table = {key: today.get(key, value) for key, value in stored.items()}
         if earlier.settings == _digest(table | ({"via": job.via} if jobs.is_of_first_version(stored) else {})):
             return msgspec.structs.replace(earlier, settings=attempt.settings)
     return earlier

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from paceline.log import notice
 from paceline.protocol import messages as m
+from paceline.train.data.epoch_draws import EpochDraws
 from paceline.train.data.epoch_order import copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_state import END, LoaderBookmarks
@@ -70,6 +71,8 @@ class BatchSource:
         self.loader = loader
         """The user's loader or a copy of it. The prepared loader forwards attribute access to it."""
         self.start = EpochStart(loader)
+        self.draws = EpochDraws()
+        """If they are enabled, they decide the order in place of the job's seed."""
         self.bookmarks = LoaderBookmarks(loader)
         """Only sources that open their passes through it use the loader's own state."""
         self.sampler_state = SamplerState(None, None)

@@ -22,7 +22,7 @@ from paceline.train.data.batch_sources import (
 )
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
-from paceline.train.data.loader_views import drawing_from
+from paceline.train.data.loader_views import SamplerProxy, drawing_from
 from paceline.train.resume.sampler_state import SamplerState
 from paceline.train.rng_state import derived_seed
 
@@ -59,6 +59,7 @@ class DispatchedSource(BatchSource):
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
         self._was_drawn = self._is_ignored = False
+        self._must_shuffle_again = False
         self.sampler_state = SamplerState(sampling.sampler, inner.dataset)
 
     def __len__(self) -> int:
@@ -78,14 +79,25 @@ class DispatchedSource(BatchSource):
             self._epoch = epoch
             self._granted, self._reached = [], 0
             self._count_epoch()
+        elif self.draws.is_enabled and self._was_drawn:
+            return self._draw_after_peek()
         return iter(self.loader)
+
+    def _draw_after_peek(self) -> Iterator[Any]:
+        """Start the epoch again in a new order, as one process does after `next(iter(loader))`."""
+        self.sampler_state.has_extra_shuffles = True
+        self._must_shuffle_again = True
+        self._granted = []
+        batches = iter(self.loader)
+        self._shuffle_if_due()  # A checkpoint before the first batch must not hold the peek's order.
+        return batches
 
     def skip_epoch(self, epoch: int) -> None:
         """Shuffle anyway, because later epochs depend on the sampler's random state."""
         self._epoch = epoch
         self._count_epoch()
         self.sampler_state.undo_replay()
-        self._shuffle()
+        self._shuffle(is_skipped=True)
 
     def position(self) -> Any:
         """Return this epoch's ranges if the loader has subprocesses, whose random state depends on all they loaded."""
@@ -144,14 +156,17 @@ class DispatchedSource(BatchSource):
     def unsharded(self) -> Any:
         loader, inner = copy_loader(self._original)
         sampling = self._sampling.isolated()
-        vars(inner)[sampling.name] = sampling.batches(sampling.order(self._epoch_seed()))
+        if self.draws.is_enabled:  # An evaluation's shuffle advances the global generators, as in one process.
+            batches = SamplerProxy(getattr(inner, sampling.name), lambda: _plain_batches(sampling))
+            vars(inner)[sampling.name] = batches
+        else:
+            vars(inner)[sampling.name] = sampling.batches(sampling.order(self._epoch_seed()))
         return loader
 
     def _draw(self) -> Iterator[Any]:
         """Yield the assigned batches in the sampler's format."""
         self._was_drawn = True
-        if self._shuffled_epoch != self._epoch:
-            self.sampler_state.shuffling(self._epoch, self._shuffle)
+        self._shuffle_if_due()
         replayed, self._replayed = self._replayed, []
         for ranges in replayed:
             yield self._items(ranges)[0]
@@ -168,12 +183,25 @@ class DispatchedSource(BatchSource):
         items, is_filler = self._share.take([item for start, stop in ranges for item in self._order[start:stop]])
         return items[0] if self._sampling.yields_batches else items, is_filler
 
-    def _shuffle(self) -> None:
+    def _shuffle_if_due(self) -> None:
+        if self._shuffled_epoch != self._epoch or self._must_shuffle_again:
+            self._must_shuffle_again = False
+            self.sampler_state.shuffling(self._epoch, self._shuffle)
+
+    def _shuffle(self, is_skipped: bool = False) -> None:
         self.sampler_state.before_shuffle(self._epoch)
         consume_base_seed(self._original, self._shuffled_epoch < 0)
-        self._order, self._shuffled_epoch = self._sampling.order(self._epoch_seed()), self._epoch
+        is_plain = self.draws.covers(self._epoch) and not is_skipped
+        if is_plain:
+            with self.draws.drawing(self._epoch):
+                self._order = self._sampling.plain_order()
+        else:
+            self._order = self._sampling.order(self._epoch_seed())
+        self._shuffled_epoch = self._epoch
         self.order_digest = digest(self._order)
-        self._order_message = m.EpochOrder(self._epoch, len(self._order), self.order_digest)
+        if is_plain:  # The coordinator would refuse the new order after a peek.
+            self.draws.check_order(self.order_digest)
+        self._order_message = m.EpochOrder(self._epoch, len(self._order), "" if is_plain else self.order_digest)
 
     def _epoch_seed(self) -> int:
         return self._job_seed * SEEDS_PER_JOB + max(self._epoch, 0)
@@ -193,6 +221,11 @@ class DispatchedSource(BatchSource):
         if hasattr(type(self.loader), "set_epoch") and isinstance(state.get("iteration"), int):
             state["iteration"] += state["iteration"] == self._counted
             self._counted = state["iteration"]
+
+
+def _plain_batches(sampling: Sampling) -> Iterator[Any]:
+    """Shuffle only at the first batch, because a DataLoader draws the seed of its processes before that."""
+    yield from sampling.batches(sampling.plain_order())
 
 
 def _seed_process(ranks: tuple[int, int], script_init: Callable[[int], None] | None, process: int) -> None:

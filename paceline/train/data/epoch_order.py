@@ -39,11 +39,13 @@ MAX_ORDER_LENGTH = 10_000_000
 class IsolatedRng:
     """A reusable context with its own seeded state for the CPU, the current accelerator, NumPy and `random`.
 
-    The global state is preserved.
+    The global state is preserved. NumPy and `random` get `seed` too, unless they are given their own.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, numpy_seed: int | None = None, python_seed: int | None = None) -> None:
         self._seed = seed % 2**63
+        self._numpy_seed = self._seed if numpy_seed is None else numpy_seed
+        self._python_seed = self._seed if python_seed is None else python_seed
         self._state: tuple[Any, ...] | None = None
         self._outside: list[tuple[Any, ...]] = []
 
@@ -54,8 +56,8 @@ class IsolatedRng:
             _set_random_state(self._state)
             return
         torch.default_generator.manual_seed(self._seed)
-        np.random.set_bit_generator(np.random.MT19937(self._seed))  # type: ignore[attr-defined]
-        random.seed(self._seed)
+        np.random.set_bit_generator(np.random.MT19937(self._numpy_seed))  # type: ignore[attr-defined]
+        random.seed(self._python_seed)
         if (devices := rng_state.accelerator_module()) is not None:
             devices.manual_seed(self._seed)
 
@@ -140,9 +142,21 @@ class Sampling:
         with IsolatedRng(seed), _unsharded(self.sampler, seed if default_generator is None else None):
             if default_generator is not None:
                 torch.set_rng_state(default_generator.get_state())
-            order = list(itertools.islice(self.sampler, ENDLESS_FACTOR * (count + 100)))
+            order = self._listed(count)
             if default_generator is not None:
                 default_generator.set_state(torch.get_rng_state())
+        return order
+
+    def plain_order(self) -> Sequence[Any]:
+        """Like `order`, but let the sampler draw from the global generators, and advance them."""
+        if type(self.sampler) is SequentialSampler:
+            return range(len(self.sampler))
+        count = self.count(seed=0) or 0
+        with _unsharded(self.sampler, seed=None):
+            return self._listed(count)
+
+    def _listed(self, count: int) -> list[Any]:
+        order = list(itertools.islice(self.sampler, ENDLESS_FACTOR * (count + 100)))
         if len(order) == ENDLESS_FACTOR * (count + 100):
             raise DataError(
                 f"{type(self.sampler).__name__} is infinite, but its len() is {count}",

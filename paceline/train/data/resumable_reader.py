@@ -87,6 +87,8 @@ class ResumableReader:
         position = self._replay.position
         if state.saves or position is not None:
             source.sampler_state.track((position or {}).get("sampler"))
+        if position is not None:
+            source.draws.load_state_dict(position.get("draws"))
 
     def begin_pass(self, epoch: int) -> None:
         """Move to the start of an epoch."""
@@ -195,6 +197,7 @@ class ResumableReader:
             "ahead": ahead_rng,
             "bookmark": self._source.bookmark(self._epoch, self.read),  # The loader's own state, if it has one.
             "sampler": self._source.sampler_state.state_dict(),
+            "draws": self._source.draws.state_dict(),
             "began": self._source.start.random,  # The global random states from before the epoch's shuffle.
             "start": self._source.start.state_dict(),  # The loader's own random states from then.
         }

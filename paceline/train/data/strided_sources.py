@@ -109,7 +109,7 @@ class StridedSource(BatchSource):
     def _read(self, epoch: int) -> Iterator[Any]:
         first, self._skipped, self._offset = self._skipped, 0, self._offset if self._skipped else 0
         seed, on_start = self._seed * SEEDS_PER_JOB + epoch, functools.partial(self._on_start, epoch)
-        stream = read_shared(self.bookmarks, epoch, seed, first, on_start)
+        stream = read_shared(self.bookmarks, epoch, seed, first, on_start, self.draws)
         self._round_start = END
         for turn, batch in zip(itertools.cycle(range(self._world)), stream):
             if turn == self._rank:
@@ -148,6 +148,7 @@ class EndlessSource(BatchSource):
         self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)
         vars(inner)[name] = SamplerProxy(sampler, self._draw_indices)
         self.start = indices.start
+        self.draws = indices.draws
         if share.ranks > 1:
             vars(inner)["in_order"] = True  # fillers are known by their position
 

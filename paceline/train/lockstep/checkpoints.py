@@ -221,6 +221,7 @@ class LoopCheckpoints:
             "rank": self._lockstep.rank,
             "world": self._lockstep.world,
             "seed": loader.seed,
+            "draws": loader.draws.state_dict(),
             "sizes": loader.sizes,
             "first_epoch": loader.first_epoch,
             "peeks": loader.peeks_so_far(is_in_pass=position["drawn"] > 0),
@@ -240,6 +241,7 @@ class LoopCheckpoints:
     def _restore_order(self, loader: ShardedLoader, saved: dict[str, Any]) -> None:
         """Restore the sampler and the seed. Older checkpoints have no seed, because the job's decided the order."""
         loader.sampler_state.track(saved.get("sampler"))
+        loader.draws.load_state_dict(saved.get("draws"))
         seed = saved.get("seed")
         loader.seed = self._lockstep.worker.job.seed if seed is None else seed
 

@@ -27,6 +27,7 @@ from paceline.errors import DataError
 from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.data.batch_sources import SEEDS_PER_JOB
+from paceline.train.data.epoch_draws import EpochDraws
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
@@ -87,6 +88,7 @@ class ShardReader(LoaderWrapper):
             removes each entry only when the loop takes up that batch.
         epoch: The number of the latest pass. Every pass takes the next number and a new order, even a peek.
         seed: Seeds the order of the examples. `_agree_on_data` sets it, unless a checkpoint has done so.
+        draws: They replace `seed` for an unchanged program on machines, which gets the plain command's order.
         digest: A hash of this epoch's order of examples, or of a stream's first batch.
         bookmarks: Opens a stream, and keeps the results of its `state_dict()` for checkpoints.
         sampler_state: Keeps what the script has changed in a listed loader's sampler, for checkpoints.
@@ -104,6 +106,8 @@ class ShardReader(LoaderWrapper):
         self.pending: deque[BatchInfo] = deque()
         self.epoch = epoch - 1
         self.seed: int | None = None
+        job = lockstep.worker.job
+        self.draws = EpochDraws(is_enabled=bool(job.command) and job.is_pooled)
         self.digest = ""
         self.bookmarks = LoaderBookmarks(loader, spacing=world)
         self.sampler_state = SamplerState(sampler=None, dataset=None)
@@ -284,6 +288,9 @@ class ShardReader(LoaderWrapper):
         # Only a copy of the script's loader runs. The original would draw a seed for its loader processes now, from a
         # generator that its sampler may share, so the order stays that of one process only if that draw is made.
         consume_base_seed(self.unsharded, is_first=self.epoch == 0)
+        if self.draws.covers(self.epoch):
+            with self.draws.drawing(self.epoch):
+                return sampling.plain_order()
         is_plain_program = bool(self._lockstep.worker.job.command)  # `paceline run` has started an unchanged script.
         if is_plain_program:
             return self._shuffle_as_plain_program(sampling)
@@ -314,6 +321,7 @@ class ShardReader(LoaderWrapper):
             seed=self._epoch_seed,
             skip=self._left_unread * world,
             on_start=functools.partial(self._check_same_on_all_workers, "first batch"),
+            draws=self.draws,
         )
         for batches in rounds(self._loader, stream, world):  # Each group has `world` batches, except the last.
             if rank < len(batches):

@@ -39,6 +39,8 @@ class SamplerState:
         self._before: Snapshot = {"values": {}, "generators": {}}
         """The state before the shuffle of `_epoch`."""
         self._saved: dict[str, Any] | None = None
+        self.has_extra_shuffles = False
+        """Whether an epoch was shuffled twice, so that a replay would not bring the generators to their state."""
 
     def track(self, saved: Mapping[str, Any] | None = None) -> None:
         """Start following changes. `saved` is the `state_dict` of the checkpoint that is being resumed."""
@@ -46,6 +48,7 @@ class SamplerState:
             return
         self._initial = {path: (value, _hash(value)) for path, value in self._values().items()}
         if saved is not None:
+            self.has_extra_shuffles = saved.get("has_extra_shuffles", False)
             changed_later = saved["now"]["values"].keys() - saved["before"]["values"].keys()
             initial = {path: _copied(self._initial[path][0]) for path in changed_later & self._initial.keys()}
             self._saved = {**saved, "before": saved["before"] | {"values": initial | saved["before"]["values"]}}
@@ -59,10 +62,11 @@ class SamplerState:
         if self._saved is not None or self._initial is None:
             return self._saved
         now, initial = self._snapshot(), self._initial
-        if not (self._before["values"] or now["values"]):
+        if not (self._before["values"] or now["values"] or self.has_extra_shuffles):
             return None
         replaced = [path for path, value in self._values().items() if value is not initial.get(path, [None])[0]]
-        return {"epoch": self._epoch, "before": self._before, "now": now, "replaced": replaced}
+        state = {"epoch": self._epoch, "before": self._before, "now": now, "replaced": replaced}
+        return state | {"has_extra_shuffles": self.has_extra_shuffles}
 
     def undo_replay(self) -> None:
         """Call this before a replayed epoch's shuffle. The script may have computed weights from an empty epoch."""
