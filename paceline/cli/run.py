@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from paceline.job import Job
     from paceline.runtime.launch.machine_options import MachineOptions
 
-SETTINGS_OF_WORKERS = {"workers", "most_workers", "when", "via", "every", "outer", "servers", "autotune"}
-"""Without one of these, a run has two machines, which keep the program's batch and so its result."""
+DEFAULT_MACHINES = 2
 
 
 def run(
@@ -93,42 +92,65 @@ def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
 
 
 def _job(job_file: str, sets: list[str], resume: str, devices: int = 1) -> Job:
-    from paceline import job as jobs
+    """Build the job. Without `machines`, `workers` or `ddp`, it has machines, which keep the program's batch."""
     from paceline.config import values
 
-    if job_file or resume:
+    if resume and not job_file:
         return job_from_arguments(job_file, sets, resume)
-    settings = jobs.with_sets({}, tuple(sets))
-    for key in settings.keys() & {"nproc_per_node", "nnodes", "num_processes"}:
+    given = _given(job_file, sets)
+    for key in given.keys() & {"nproc_per_node", "nnodes", "num_processes"}:
         fix = "give the number of ranks as --ddp --workers N, or put that launcher and its flags after `--`"
         raise JobError(f"--{key} is a flag of another launcher", fix)
-    if _is_for_workers(settings) or settings.get("ddp"):
-        return jobs.job(**settings)
-    hosts = values.convert("hosts", list[str], settings.get("hosts", []))
-    machines = devices + len(hosts) if hosts else 2
-    return jobs.job(**{"machines": machines} | settings)
+    if "workers" in given or given.get("ddp"):
+        return _build(job_file, sets)
+    if resume and "machines" not in given:
+        stored = job_from_arguments("", [], resume)
+        keys = ("machines", "fewest_machines", "workers", "most_workers")
+        return _build(job_file, [*(f"{key}={getattr(stored, key)}" for key in keys), *sets])
+
+    hosts = values.convert("hosts", list[str], given.get("hosts", []))
+    count = devices + len(hosts) if hosts else DEFAULT_MACHINES
+    if not resume:  # The launcher compares the settings of a resumed run with the saved ones.
+        _check_mode(job_file, sets, given, count)
+    job = _build(job_file, sets if "machines" in given else [f"machines={count}", *sets])
+    return job if job.machines > 1 else _build(job_file, [*sets, "workers=1"])
 
 
-def _is_for_workers(settings: Mapping[str, Any]) -> bool:
-    """Return whether these settings ask for workers. With `hosts`, a split that machines can have spans the hosts."""
+def _given(job_file: str, sets: list[str]) -> dict[str, Any]:
+    """Return the settings that this command names, in its job file or as flags."""
     from paceline import job as jobs
-    from paceline.config.parallel import given_settings
 
-    short_keys = {key: value for key, value in settings.items() if jobs.is_parallel_key(key)}
-    if settings.get("hosts"):
-        split = given_settings(settings.get("parallel")) | given_settings(short_keys)
-        splits_each_worker = bool(split.keys() & {"fsdp", "tensor"})
-    else:
-        splits_each_worker = "parallel" in settings or bool(short_keys)
-    return splits_each_worker or bool(settings.keys() & SETTINGS_OF_WORKERS)
+    has_file = job_file.lower().endswith(".toml")
+    return jobs.with_sets(read_toml(job_file, "job file") if has_file else {}, tuple(sets))
+
+
+def _build(job_file: str, sets: list[str]) -> Job:
+    from paceline import job as jobs
+
+    return job_from_arguments(job_file, sets) if job_file else jobs.job(**jobs.with_sets({}, tuple(sets)))
+
+
+def _check_mode(job_file: str, sets: list[str], given: Mapping[str, Any], default_count: int) -> None:
+    """Raise JobError, with the right command, if a setting needs workers or another number of machines."""
+    from paceline.runtime.launch import modes
+
+    machines = str(given.get("machines", default_count)).rpartition(":")[2].strip()
+    workers = max(int(machines), 2) if machines.isdecimal() else default_count
+    try:
+        with_workers = _build(job_file, [*sets, "machines=1", f"workers={workers}"])
+    except JobError:  # A setting needs machines or is invalid, which building the real job reports.
+        return
+    if settings := modes.needing_workers(with_workers):
+        raise modes.refusal(with_workers, settings, workers)
+    stages = with_workers.parallel.pipeline
+    if "machines" not in given and not with_workers.hosts and stages not in (1, default_count):
+        command = modes.command_of(with_workers, f"--machines {stages}")
+        raise JobError(f"pipeline = {stages} needs {stages} machines, and the default is 2", f"use `{command}`")
 
 
 def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int) -> Job:
     """Fill in the settings that `hosts` implies, unless the user has given them."""
-    from paceline import job as jobs
     from paceline.runtime.ssh import counting
 
-    has_file = job_file.lower().endswith(".toml")
-    given = jobs.with_sets(read_toml(job_file, "job file") if has_file else {}, tuple(sets))
-    is_stored = bool(resume) and not has_file
-    return counting.with_hosts(job, set(given), _is_for_workers(given), devices, is_stored)
+    is_stored = bool(resume) and not job_file.lower().endswith(".toml")
+    return counting.with_hosts(job, set(_given(job_file, sets)), False, devices, is_stored)

@@ -304,7 +304,7 @@ def test_the_run_finishes_without_a_host_that_is_gone(lab, plain_weights):
 
 def test_workers_train_in_the_background_over_a_direct_link_where_one_is_open(lab, plain_weights):
     (lab.gates / "hold").touch()
-    words = f"run --hosts {ALIAS} --when bsp --listen 0.0.0.0:{RUN_PORT} --name r --detach -- python train.py half"
+    words = f"run --hosts {ALIAS} --workers 2 --listen 0.0.0.0:{RUN_PORT} --name r --detach -- python train.py half"
     assert "2 workers" in lab.start(words).expect_exit()
     try:
         wait_for((lab.gates / "held-there").exists)

@@ -29,6 +29,7 @@ from paceline.job import Job
 from paceline.log import notice
 from paceline.parallel.automatic import measurement
 from paceline.parallel.split_model import SplitModel
+from paceline.runtime.launch import modes
 from tests.machines import script, tour
 from tests.machines.choosing import LeftOut, Machine
 from tests.support.ranks import run_ranks
@@ -49,7 +50,7 @@ REFUSED = [
     ("parallel.tensor", {"tensor": 2}),
 ]
 
-SAID_AT_START = [
+NEED_WORKERS = [
     ("every", {"every": 8}),
     ("every", {"every": "auto"}),
     ("outer", {"outer": "nesterov"}),
@@ -62,7 +63,6 @@ SAID_AT_START = [
     ("via", {"via": "allreduce"}),
     ("scheduler_steps", {"scheduler_steps": "per_worker"}),
     ("on_loss", {"on_failure": "continue"}),
-    ("on_loss", {"on_failure": "restart"}),
     ("servers.count", {"servers": 2}),
     ("piece_bytes", {"piece_bytes": 1000}),
     ("lanes", {"link": "tcp", "lanes": 2}),
@@ -133,7 +133,7 @@ def test_every_key_is_classified():
     nested = {"parallel": Parallel, "servers": Servers}
     keys = {field.name for field in dataclasses.fields(Job)} - nested.keys()
     keys |= {f"{name}.{field.name}" for name, kind in nested.items() for field in dataclasses.fields(kind)}
-    classified = {key for key, _ in REFUSED + SAID_AT_START} | SAID_IN_A_STEP | SAID_FOR_A_WAY
+    classified = {key for key, _ in REFUSED + NEED_WORKERS} | SAID_IN_A_STEP | SAID_FOR_A_WAY
     assert keys == classified | SEEN_IN_A_RUN.keys() | SEEN_ELSEWHERE.keys() | OF_THE_LAUNCHER
 
 
@@ -149,23 +149,31 @@ def test_a_setting_without_meaning_is_refused(key, settings):
         jobs.job(machines=2, **settings)
 
 
-@pytest.mark.parametrize(("key", "settings"), SAID_AT_START)
-def test_a_setting_without_effect_has_one_line(key, settings):
-    (line,) = unused_settings.at_start(jobs.job(machines=2, **settings))
-    assert jobs.DOCUMENTED_NAMES.get(key, key.removesuffix(".count")) in line
-    assert not list(unused_settings.at_start(jobs.job(**settings)))
+@pytest.mark.parametrize(("key", "settings"), NEED_WORKERS)
+def test_a_setting_of_workers_is_refused_with_their_command(key, settings, tmp_path):
+    name = jobs.DOCUMENTED_NAMES.get(key, key.removesuffix(".count").removeprefix("parallel."))
+    with pytest.raises(JobError, match=f"{name} = .* workers") as raised:
+        paceline.launch(script.train, machines=2, runs=str(tmp_path), **settings)
+    assert "--workers 2 " in raised.value.fix
+    assert not list(tmp_path.iterdir())
+
+
+def test_restarting_without_checkpoints_has_one_line():
+    (line,) = unused_settings.at_start(jobs.job(machines=2, on_failure="restart"))
+    assert "set save_every" in line
 
 
 @pytest.mark.parametrize("settings", [{}, {"on_failure": "restart", "save_every": 5}, {"workers": 2, "every": 8}])
 def test_settings_that_act_have_no_line(settings):
+    modes.check(jobs.job(machines=2, **settings))
     assert not list(unused_settings.at_start(jobs.job(machines=2, **settings)))
 
 
 def test_a_run_prints_each_line_once(tmp_path, capfd):
-    settings = {"every": 2, "accumulate": 3, "shares": "1,1", "micro_batches": 2, "replicate": "norm"}
+    settings = {"accumulate": 3, "shares": "1,1", "micro_batches": 2, "replicate": "norm"}
     paceline.launch(script.train, machines=2, threads=1, runs=str(tmp_path), **settings)
     lines = warnings_in(capfd.readouterr().err)
-    for start in "every = 2 saves no", "accumulate = 3 has no", "micro_batches = 2 has no", "replicate has no":
+    for start in "accumulate = 3 has no", "micro_batches = 2 has no", "replicate has no":
         assert sum(start in line for line in lines) == 1, lines
 
 

@@ -39,7 +39,7 @@ from paceline.protocol.lifecycle.supervision import CloseListeners, Settings, Su
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.status import Status
 from paceline.runtime.cluster import credentials, invitation, requeue
-from paceline.runtime.launch import server_recovery, stop_request
+from paceline.runtime.launch import modes, server_recovery, stop_request
 from paceline.runtime.launch.children import Children
 from paceline.runtime.launch.emulated_hosts import hosts_of
 from paceline.runtime.launch.failure_report import add_recovery_hint, run_error
@@ -115,6 +115,7 @@ class Launcher:
             refuse_command(job, resume)
         if job.ddp:
             raise JobError("only `paceline run` can start a job with ddp", "compare its result with torchrun's instead")
+        modes.check(job, resume)
         self.job, self.programs = job, programs
         self._attempt = attempt or requeue.identify(job, os.environ)
         self._resume = resume
