@@ -19,6 +19,8 @@ from __future__ import annotations
 
 from paceline.advice import reworded
 
+ACCEPT_FIX = "To continue with the change on purpose, resume with --accept-changes"
+
 
 class PacelineError(Exception):
     """The base of all paceline errors.

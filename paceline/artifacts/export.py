@@ -16,6 +16,7 @@ from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.events import event_log
 from paceline.artifacts.events import event_types as ev
 from paceline.artifacts.events.reader import replay
+from paceline.artifacts.resume_undo import undo_killed
 from paceline.errors import ModelError
 from paceline.model.deferred import deferred
 from paceline.model.serialization import state_dicts
@@ -38,6 +39,7 @@ PRETRAINED_FIX = "call save_pretrained() in the script, or export the state dict
 def export(run: Path, out: Path) -> str:
     """Write the final weights, or else the newest checkpoint's, and describe which were written. Raises JobError if
     there are none, ModelError for an unsupported dtype, and SaveError."""
+    undo_killed(run)
     final = run / "model.safetensors"
     if final.exists():
         weights, which = deferred_weights(final), "the final weights"

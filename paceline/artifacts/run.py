@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline._version import __version__
-from paceline.artifacts import folder_lock, resumed_settings
+from paceline.artifacts import folder_lock, resume_undo, resumed_settings
 from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events import resumed_runs
@@ -44,6 +44,7 @@ class Run:
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
         self.folder = Path(folder)
+        resume_undo.undo_killed(self.folder)
 
     def __repr__(self) -> str:
         return f"Run({str(self.folder)!r})"
@@ -193,12 +194,19 @@ def _continue_with(job: Job, folder: Path) -> None:
 
 @contextlib.contextmanager
 def make_or_reopen(job: Job, resume: Path | None, is_served: bool = False) -> Iterator[tuple[Path, str]]:
-    """Lock the run folder. Yield its absolute path, and the checkpoint folder to start from, or "" for a new run."""
+    """Lock the run folder. Yield its absolute path, and the checkpoint folder to start from, or "" for a new run.
+
+    If the block raises before a resume has got further than the run had been, the folder is as it was before.
+    """
     folder = (resume or make_folder(job)).absolute()
     checkpoint_folder.check_run_folder(folder)
     with folder_lock.locked(folder):
-        checkpoint = None if resume is None else reopen(folder, job, is_served)
-        yield folder, "" if checkpoint is None else str(checkpoint.folder)
+        if resume is None:
+            yield folder, ""
+            return
+        with resume_undo.undone_on_failure(folder):
+            checkpoint = reopen(folder, job, is_served)
+            yield folder, "" if checkpoint is None else str(checkpoint.folder)
 
 
 def run_id(folder: Path) -> str:

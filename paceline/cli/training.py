@@ -209,8 +209,10 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
         )
     if resume and not target.lower().endswith(".toml"):
         from paceline.artifacts.checkpoints.checkpoint_folder import check_run_folder
+        from paceline.artifacts.resume_undo import undo_killed
 
         check_run_folder(Path(resume))
+        undo_killed(Path(resume))
         return jobs.load(f"{resume}/job.toml", (*([f"script={target}"] if target else []), *(sets or ())))
     if target.lower().endswith(".toml"):
         return jobs.load(target, tuple(sets or ()))
