@@ -144,6 +144,7 @@ class LinkMesh(RankMesh):
     The mesh only holds the remaining attributes, which other modules set and read:
         lending: Reaches other machines' weights in a solo call. It exists once the model is split.
         memory_bytes: The memory that the user has granted this rank, or None to measure it.
+        on_divergence: Gets the error with which diverged machines are about to end the run. It may raise another.
         on_ample_memory: Is called if the model leaves much memory unused.
         find_grad: Returns what carries out `torch.autograd.grad` for weights, or None if the machines cannot do that
             in their current way of sharing the work.
@@ -171,6 +172,7 @@ class LinkMesh(RankMesh):
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.meetings = MachineMeetings(self)
         self.memory_bytes: int | None = None
+        self.on_divergence: Callable[[ScriptError], object] = lambda _: None
         self.on_ample_memory: Callable[[], object] = lambda: None
         self.find_grad: Callable[[], Callable[..., Sequence[torch.Tensor | None]] | None] = lambda: None
 
@@ -525,6 +527,7 @@ class LinkMesh(RankMesh):
             if self._exception_texts:
                 what = f"{self._exception_texts[0]}. The script went on, but the machines had not all raised it there"
                 error = ScriptError(what, CAUGHT_FIX)
+            self.on_divergence(error)
             self._reported_divergence = error
             self.report_failure(error)
         raise self._reported_divergence

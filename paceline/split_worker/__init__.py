@@ -4,5 +4,6 @@
 
 1. `ranks/` connects the processes of one host or cluster, and `machines/` connects distant ones. Both yield a mesh.
 2. `loop/` keeps the ranks' training loops in step.
-3. `exchange/` connects their tensors to a backend.
+3. `same_result/` proves that machines train the same thing.
+4. `exchange/` connects their tensors to a backend.
 """

@@ -117,6 +117,11 @@ class LibraryLoop:
         return function(batch)
 
     @property
+    def is_in_trial(self) -> bool:
+        """Whether the function of `compute_loss` is being called only for a check, so that it must record nothing."""
+        return False
+
+    @property
     def has_deferred_gradients(self) -> bool:
         """Whether gradients exist that should not be read before the step, because machines would then sum them."""
         return False

@@ -19,6 +19,7 @@ import paceline
 from paceline.integrations.huggingface import distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.integrations.lightning.closed_steps import is_closed
+from paceline.split_worker.same_result import trial_comparison
 
 PASSES, STEPS, COUNTED_STEP = 4, 16, 13
 LAYERS, PADDING = 10, 50
@@ -226,6 +227,7 @@ def with_validation_inside_steps(worker=None):
 
 
 def train(worker):
+    trial_comparison.TIME_SHARE = 0  # The later comparisons follow the clock, and would change what a test counts.
     torch.save(globals()[worker.args["loop"]](worker), f"machine-{worker.process_rank}.pt")
 
 

@@ -24,7 +24,12 @@ def test_a_machine_with_other_data_is_refused_alone(tmp_path, monkeypatch):
     """The others share a hash seed without being given one. An edited script only warns."""
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setenv("PYTHONPATH", paceline.__path__[0] + "/..")
-    for disk, words, edit in [("a", "abcdefgh", ""), ("wrong", "hgfedcba", ""), ("b", "abcdefgh", "EDITED = 1")]:
+    for disk, words, edit in [
+        ("a", "abcdefgh", ""),
+        ("wrong", "hgfedcba", ""),
+        ("edited", "abcdefgh", "EDITED = 1"),
+        ("b", "abcdefgh", ""),
+    ]:
         (tmp_path / disk).mkdir()
         (tmp_path / disk / "words").write_text(" ".join(words))
         (tmp_path / disk / "script.py").write_text(SCRIPT + edit)
@@ -35,7 +40,8 @@ def test_a_machine_with_other_data_is_refused_alone(tmp_path, monkeypatch):
         wait_for(lambda: events.exists() and "1 of 2 machines" in events.read_text())
         assert pool.join("wrong", "script.py:train", is_far=False).wait(200) == 2
         assert "machine 1's training data differs from machine 0's" in pool.output("wrong")
+        assert pool.join("edited", "script.py:train", is_far=False).wait(200) == 2
+        assert "machine 1's code differs from machine 0's: script.py" in pool.output("edited")
         second = pool.join("b", "script.py:train", is_far=False)
         assert (first.wait(200), second.wait(200)) == (0, 0)
         assert served.wait().metrics["updates"] == 2
-        assert "'s code differs from machine 0's: script.py" in pool.output("b")

@@ -215,7 +215,7 @@ def with_element(tensor, value):
 
 def compare(one, other, hardware="", is_accelerator=False, draws=""):
     ours, theirs = Inputs("A", False, [Summary.of(one)]), Inputs(hardware or "A", is_accelerator, [Summary.of(other)])
-    return input_differences.compare(ours, theirs, (0, 1), draws)
+    return input_differences.find_difference(ours, theirs, draws)
 
 
 @pytest.mark.parametrize(
@@ -231,30 +231,27 @@ def compare(one, other, hardware="", is_accelerator=False, draws=""):
 )
 def test_rounding_is_no_difference(one, other):
     assert not one.equal(other)
-    assert compare(one, other) == compare(one, other, "B") == ""
+    assert compare(one, other) is None
+    assert compare(one, other, "B") is None
 
 
 @pytest.mark.parametrize("hardware", ["", "B"])
 @pytest.mark.parametrize(
     "other", [X.roll(1, 0), -X, X * 1.01, X + 0.01, with_element(X, 3), with_element(X, torch.nan), X[1:], X.double()]
 )
-def test_real_differences_raise(other, hardware):
-    with pytest.raises(DataError, match="different inputs") as caught:
-        compare(X, other, hardware)
-    assert SEED_FIX in caught.value.fix
+def test_real_differences_are_found(other, hardware):
+    assert SEED_FIX in compare(X, other, hardware).fix
 
 
 def test_the_cause_of_a_difference_is_named():
-    assert "hardware differs (A, and GPU)" in compare(X, X * 1.002, "GPU", is_accelerator=True)
+    assert compare(X, X * 1.002, "GPU", is_accelerator=True) is None
     for arguments, fix in [
         ((X, X * 1.0002), SEED_FIX),
         ((X, -X, "GPU", True), SEED_FIX),
         ((X.long(), with_element(X.long(), 9), "GPU"), "their hardware differs (A, and GPU). If rounding"),
         ((X, -X, "GPU", True, "they draw other numbers"), "they draw other numbers, so draw them after prepare()"),
     ]:
-        with pytest.raises(DataError) as caught:
-            compare(*arguments)
-        assert caught.value.fix.startswith(fix)
+        assert compare(*arguments).fix.startswith(fix)
 
 
 def test_inputs_are_summarized_only_if_their_hashes_differ_and_as_the_model_got_them():
@@ -265,7 +262,7 @@ def test_inputs_are_summarized_only_if_their_hashes_differ_and_as_the_model_got_
             calls.before(None, (x := x.clone(),), {})
             x.zero_()
             hashes, sent = mesh.all_gather("step", calls.inputs), mesh.links.sent_bytes
-            calls.on_step(hashes)
+            calls.on_step(hashes, 0, None)
             return mesh.links.sent_bytes - sent
 
         assert step(X) == 0 < step(X * (1 + 2e-7 * mesh.rank)) < X.nbytes

@@ -25,6 +25,7 @@ Face's library of Trainer subclasses. In a *federation*, each client runs the sc
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 from collections import deque
@@ -404,8 +405,9 @@ class DistributedTrainer(TrainerResume):
             return inherited(model, inputs, *args, **kwargs)
 
         def loss_of(batch: Any) -> Any:
-            # TRL adds keys to its inputs. It gets a copy, so that the batch stays equal on all machines.
-            return inherited(model, copy.copy(batch), **kwargs)
+            with self._deferred.dropped() if self._lockstep.loop.is_in_trial else contextlib.nullcontext():
+                # TRL adds keys to its inputs. It gets a copy, so that the batch stays equal on all machines.
+                return inherited(model, copy.copy(batch), **kwargs)
 
         return self._lockstep.loop.compute_loss(loss_of, inputs)
 
@@ -430,8 +432,22 @@ class DistributedTrainer(TrainerResume):
     # Evaluation and logging -------------------------------------------------------------------------------------------
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        if not self._skips_epoch:
-            super()._maybe_log_save_evaluate(*args, **kwargs)
+        """Trainer calls this after each step and epoch, and then reads what the callbacks have decided."""
+        if self._skips_epoch:
+            return
+        self._follow_first_machine()
+        runs_callbacks = self.control.should_log or self.control.should_evaluate or self.control.should_save
+        super()._maybe_log_save_evaluate(*args, **kwargs)
+        if runs_callbacks:
+            self._follow_first_machine()
+
+    def _follow_first_machine(self) -> None:
+        """Take the first machine's decisions. A callback may go by the clock, or act only in the main process."""
+        if self.worker.job.machines == 1:
+            return
+        own = {name: bool(value) for name, value in vars(self.control).items() if name.startswith("should_")}
+        for name, value in self._lockstep.loop.from_leader(own).items():
+            setattr(self.control, name, value)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Run an evaluation that Trainer's loop has asked for."""

@@ -96,6 +96,22 @@ class DeferredMetrics:
         found = {name: [values[-1], float(counts.get(name, examples))] for name, values in own.items() if examples}
         self._held[mode].append({} if is_elsewhere else found)
 
+    @contextlib.contextmanager
+    def dropped(self) -> Iterator[None]:
+        """Forget the metrics that TRL computes in this part of an `of_batch` block for training."""
+        if self._counts is None:
+            yield
+            return
+        trainer = self._trainer
+        metrics = trainer._metrics["train"]
+        tokens = trainer._total_train_tokens
+        trainer._metrics["train"] = defaultdict(list)
+        try:
+            yield
+        finally:
+            trainer._metrics["train"] = metrics
+            trainer._total_train_tokens = tokens
+
     def flush(self, mode: str) -> None:
         """Hand the metrics of all workers to TRL. All must call this together."""
         if not self._held[mode]:

@@ -191,25 +191,35 @@ def _compare(rehearsal: Rehearsal, shared: SharedModel, scale: float) -> str:
     if not scale and not any(each.size for each in found.sketches.values()):
         return ""  # The usual case: the pass adds no term of its own.
     expected = _run(rehearsal, rehearsal.run_plainly, shared, scale)
-    tolerance = _tolerance(max(found.epsilon, expected.epsilon))
+    tolerance = tolerance_for(max(found.epsilon, expected.epsilon))
     distances = relative_distances(expected.sketches, found.sketches)
     if max(distances.values(), default=0.0) <= tolerance:
         return ""
 
     # A deep network, a router or a sum that cancels can amplify rounding, so measure that before raising an alarm.
     rounded = _run(rehearsal, rehearsal.run_plainly, shared, scale, rounds_otherwise=True)
-    noise = relative_distances(expected.sketches, rounded.sketches)
-    usual = sorted(noise.values())[int(NOISE_QUANTILE * (len(noise) - 1))] if noise else 0.0
-    limits = {name: tolerance + NOISE_FACTOR * max(usual, noise.get(name, 0.0)) for name in distances}
-    name = max(distances, key=lambda each: distances[each] / limits[each])
-    logger.debug("an audit found %s off by %.2g, and rounding explains %.2g", name, distances[name], limits[name])
-    if distances[name] <= limits[name]:
+    name = beyond_rounding(distances, relative_distances(expected.sketches, rounded.sketches), tolerance)
+    if not name:
         return ""
     cause = "" if scale else ", because the backward pass adds a term of its own"
     return f"the gradient of {name} differs from that of the whole batch{cause}"
 
 
-def _tolerance(epsilon: float) -> float:
+def beyond_rounding(distances: Mapping[str, float], noise: Mapping[str, float], tolerance: float) -> str:
+    """Name the tensor whose distance most exceeds what rounding explains, if any does.
+
+    Args:
+        noise: The distances between two passes that differ only in their rounding.
+    """
+    usual = sorted(noise.values())[int(NOISE_QUANTILE * (len(noise) - 1))] if noise else 0.0
+    limits = {name: tolerance + NOISE_FACTOR * max(usual, noise.get(name, 0.0)) for name in distances}
+    name = max(distances, key=lambda each: distances[each] / limits[each])
+    logger.debug("an audit found %s off by %.2g, and rounding explains %.2g", name, distances[name], limits[name])
+    return name if distances[name] > limits[name] else ""
+
+
+def tolerance_for(epsilon: float) -> float:
+    """Return the distance that needs no explanation in a pass whose coarsest type has this `epsilon`."""
     if epsilon > torch.finfo(torch.float32).eps:
         return HALF_TOLERANCE
     return SINGLE_TOLERANCE if epsilon > torch.finfo(torch.float64).eps else DOUBLE_TOLERANCE
@@ -230,7 +240,7 @@ def _run(
     error = ""
     written = []
     try:
-        with _without_trace(rehearsal, mesh.device) as changes, cleanup:
+        with without_trace(rehearsal.module, rehearsal.function, mesh.device) as changes, cleanup:
             recorder.watch(dict(shared.model.named_parameters()))
             with operators, shared.interceptor.computing():
                 compute(recorder)
@@ -253,12 +263,13 @@ def _run(
 
 
 @contextlib.contextmanager
-def _without_trace(rehearsal: Rehearsal, device: torch.device) -> Iterator[Changes]:
-    """Surround a trial pass with gradients."""
-    module = rehearsal.module
+def without_trace(
+    module: nn.Module, function: Callable[[Any], Any], device: torch.device, fills_zeros: bool = True
+) -> Iterator[Changes]:
+    """Surround a trial pass with gradients, in which `function` calls `module`. See `without_zero_weights`."""
     with (
-        without_zero_weights(module),
-        undone(module, rehearsal.function),
+        without_zero_weights(module) if fills_zeros else contextlib.nullcontext(),
+        undone(module, function),
         huggingface.restoring_collected(module),
         trial_pass(module, device) as changes,
         full_precision(device),

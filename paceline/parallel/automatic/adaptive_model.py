@@ -66,6 +66,9 @@ from paceline.parallel.turns.passes import PassesInTurn
 from paceline.parallel.turns.rotation import size_of
 from paceline.parallel.whole.scope import using_shards
 
+LIBRARY_LOSS = "the library's loss"
+"""Identifies the calls of `library_loss`, as a module identifies its own."""
+
 
 class AdaptiveModel(WayRunner):
     """Passes the calls of a shared model to the active way. All ranks make each call together.
@@ -187,7 +190,9 @@ class AdaptiveModel(WayRunner):
             with self._in_library_loss():
                 return function(batch)
         self._count_library_pass(batch)
-        return turns.loss(function, batch, caller="the library's loss")
+        with self._mesh.sharing_exceptions("a forward pass"):
+            self._shared.pass_check.before_pass(lambda: Workload(function, batch), LIBRARY_LOSS)
+        return turns.loss(function, batch, LIBRARY_LOSS)
 
     def share_evaluation(self) -> EvaluationInTurns | None:
         """Return what shares an evaluation by whole batches, or None in the ways that share each of its calls."""

@@ -229,6 +229,7 @@ class ForwardPass(DividedPass):
             tally.add_join(sum(each.nbytes for each in joined_inputs) * sum(self._sizes) / max(self._sizes))
 
         def backward(gradients: Sequence[Tensor | None], keeps_graph: bool) -> list[Tensor | None]:
+            self._channel.loss_record.add(gradients)
             pairs = [(each, given) for each, given in zip(trained, gradients, strict=True) if given is not None]
             roots = [pair for each, given in pairs for pair in each.roots(given)]
             with summed(keeps_graph):

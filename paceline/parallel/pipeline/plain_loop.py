@@ -36,6 +36,7 @@ def run_forward(runner: StageRunner, arguments: Any, summed_gradients: GradientS
     joined = runner.channel.broadcast(join_results(runner), runner.stages[-1].rank)
 
     def backward(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+        runner.channel.loss_record.add(gradients)
         # All ranks have computed the same, so the last stage uses its own. The script may hold and overwrite them.
         set_gradients(runner, layout, trees.map_tensors(Tensor.clone, gradients) if layout else ())
         inputs = trees.differentiable(runner.work.batch)
@@ -66,6 +67,7 @@ def run_forward_on_last_stage(
         nonlocal leaves
         if (own := leaves) is None:
             raise script_graph.second_backward_error("a pipeline")
+        channel.loss_record.add(gradients[index] for index in sorted(gradients))
         pairs, leaves = [(roots[index], script_graph.plain(each)) for index, each in gradients.items() if roots], None
         with summed_gradients(inputs):
             with (

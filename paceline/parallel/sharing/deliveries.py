@@ -6,7 +6,7 @@ import contextlib
 import functools
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -154,12 +154,17 @@ class _Holder:
     def computing(self) -> contextlib.AbstractContextManager[None]:
         return self._deliveries.channel.mesh.sharing_exceptions("an operation on the model's output", is_own_work=True)
 
+    def record(self, operands: Sequence[object]) -> None:
+        self._deliveries.channel.loss_record.add(operands)
+
     def share(self, like: Tensor, own: Tensor | None) -> Values:
         deliveries, channel = self._deliveries, self._deliveries.channel
         if channel.mesh.machines != self._machines:  # Some have left, and the values exist if the holder has stayed.
             return Values(lambda: own) if own is not None else deliveries.fetched(_left)
         if like.nbytes > EAGER_BYTES:
             return deliveries.fetched(lambda: channel.broadcast(own, self.rank), self, own)
+        if channel.loss_record.is_on:  # A machine with another loss would take this result for one of its own.
+            channel.mesh.check_in(f"computing {tuple(like.shape)} values from the model's output")
         if own is not None:
             deliveries.send(own)
             return Values(lambda: own)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -92,32 +93,40 @@ def is_rounding(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> bool:
     return all(one.distance(other) <= one.tolerance for one, other in pairs)
 
 
-def compare(one: Inputs, other: Inputs, ranks: tuple[int, int], unlike_draws: str) -> str:
-    """Return a warning if the inputs differ by as much as only unlike hardware explains, and otherwise "".
+class Difference(NamedTuple):
+    """How two ranks' inputs differ, and what would make them equal."""
+
+    detail: str
+    fix: str
+
+
+def compare(one: Inputs, other: Inputs, ranks: tuple[int, int], unlike_draws: str) -> None:
+    """Raise DataError if `find_difference` finds one between these `ranks`."""
+    if (found := find_difference(one, other, unlike_draws)) is not None:
+        what = f"ranks {ranks[0]} and {ranks[1]} of a worker share one batch, but gave the model different inputs"
+        raise DataError(f"{what}: {found.detail}", found.fix)
+
+
+def find_difference(one: Inputs, other: Inputs, unlike_draws: str) -> Difference | None:
+    """Return how the inputs differ, unless rounding on the two ranks' hardware explains it.
 
     Args:
         unlike_draws: A clause that names ranks whose generators differ, if any do.
-
-    Raises:
-        DataError: The inputs differ by more.
     """
-    names, warning = f"ranks {ranks[0]} and {ranks[1]} of a worker", ""
-    what = f"{names} share one batch, but gave the model different inputs"
     if len(one.tensors) != len(other.tensors):
-        raise DataError(f"{what}: {len(one.tensors)} and {len(other.tensors)} tensors", SEED_FIX)
+        return Difference(f"{len(one.tensors)} and {len(other.tensors)} tensors", SEED_FIX)
     hardware = f"their hardware differs ({one.hardware}, and {other.hardware})" * (one.hardware != other.hardware)
     for ours, theirs in zip(one.tensors, other.tensors, strict=True):
         if ours.kind != theirs.kind:
-            raise DataError(f"{what}: a tensor is {ours.kind} on one and {theirs.kind} on the other", SEED_FIX)
+            return Difference(f"a tensor is {ours.kind} on one and {theirs.kind} on the other", SEED_FIX)
         if (distance := ours.distance(theirs)) <= ours.tolerance:
             continue
         detail = f"a tensor of {ours.kind} differs" + f" by about {100 * distance:.3g}%" * math.isfinite(distance)
         is_low_precision = one.is_accelerator or other.is_accelerator or ours.tolerance > ROUNDING
         if not hardware or distance > (LOW_PRECISION if is_low_precision else AMPLIFIED):
             may_be_rounded = distance < UNRELATED or not ours.sums
-            raise DataError(f"{what}: {detail}", _fix(hardware * may_be_rounded, unlike_draws))
-        warning = f"{names} train on inputs in which {detail}, probably because {hardware}. Otherwise, {SEED_FIX}"
-    return warning
+            return Difference(detail, _fix(hardware * may_be_rounded, unlike_draws))
+    return None
 
 
 def _fix(hardware: str, unlike_draws: str) -> str:

@@ -24,6 +24,7 @@ from paceline.torch_private import (
     DisableTorchFunctionSubclass,
     aten_to_copy,
     disabled_torch_function,
+    is_in_backward,
     make_subclass,
     make_wrapper_subclass,
     schema_of,
@@ -56,6 +57,9 @@ class Holder(Protocol):
 
     def computing(self) -> AbstractContextManager[None]:
         """Surround an operation that only the holder runs, and whose exception the others do not get."""
+
+    def record(self, operands: Sequence[object]) -> None:
+        """Note the operands that this machine's script has given an operation of the loss, for a comparison."""
 
     def share(self, like: Tensor, own: Tensor | None) -> Values:
         """Return the values of a result that only the holder has computed. `like` is a meta tensor."""
@@ -143,6 +147,15 @@ class LazyTensor(Tensor):
                 values.local = _copy(values.get(), self.base)
             values.get, values.arrivals, values.own = _gone, (), None
         return _within(values.local, self.base, self.geometry)
+
+    def reader(self) -> Callable[[], Tensor]:
+        """Return a function that later gives the values as they are now. Only that function may wait."""
+        if not self.is_pending:
+            values = self.local().clone()
+            return lambda: values
+        get = self.elements.get
+        layout = (self.base, self.geometry)
+        return lambda: _within(get(), *layout)
 
     def held_here(self) -> Tensor:
         """Return the values without a graph, and fetch nothing that this machine holds."""
@@ -303,6 +316,9 @@ def _on_meta(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 def _run_on_holder(holder: Holder, func: Any, args: Any, kwargs: dict[str, Any], likes: list[Tensor]) -> list[Values]:
     own: Sequence[Tensor | None] = [None] * len(likes)
+    operands = tree_leaves((args, kwargs))
+    if is_in_backward() or any(isinstance(each, Tensor) and each.requires_grad for each in operands):
+        holder.record(operands)
     if holder.is_here:
         args, kwargs = tree_map_only(LazyTensor, LazyTensor.held_here, (args, kwargs))
         with holder.computing():
@@ -319,10 +335,9 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
         return None
 
     def source(leaf: Any) -> Callable[[], Any]:
-        if isinstance(leaf, LazyTensor) and leaf.is_pending:
-            get, layout = leaf.elements.get, (leaf.base, leaf.geometry)
-            return lambda: _within(get(), *layout)
-        value = (leaf.local() if isinstance(leaf, LazyTensor) else leaf).clone() if isinstance(leaf, Tensor) else leaf
+        if isinstance(leaf, LazyTensor):
+            return leaf.reader()
+        value = leaf.clone() if isinstance(leaf, Tensor) else leaf
         return lambda: value
 
     sources = list(map(source, leaves))

@@ -25,6 +25,7 @@ from paceline.model.trees import Placeholder
 from paceline.parallel.link_mesh import TENSORS, LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing.huggingface import MissingCache
+from paceline.parallel.sharing.loss_record import LossRecord
 from paceline.parallel.torch_mesh import TorchMesh
 
 FRAME_BYTES = 4096
@@ -47,13 +48,18 @@ _DECODER = msgspec.msgpack.Decoder(tuple[Any, list[tuple[memoryview, memoryview]
 
 
 class Channel:
-    """Blocking transfers within this rank's pipeline group, which time out with the group. Ranks are its indices."""
+    """Blocking transfers within this rank's pipeline group, which time out with the group. Ranks are its indices.
+
+    Attributes:
+        loss_record: Gets what the script's loss does with the outputs that the ranks have shared.
+    """
 
     def __init__(self, mesh: RankMesh) -> None:
         assert isinstance(mesh, TorchMesh)
         self.mesh: RankMesh = mesh
         self.device = mesh.device
         self.group, self.rank = mesh.group("pipeline"), mesh.index("pipeline")
+        self.loss_record = LossRecord()
 
     def send(self, tree: Any, peer: int) -> None:
         self._write(tree, lambda tensor: dist.send(tensor, group=self.group, group_dst=peer))
@@ -209,6 +215,7 @@ class LinkChannel(Channel):
     def __init__(self, mesh: LinkMesh, uses_int8: bool = False) -> None:
         self.mesh, self.device, self.rank = mesh, mesh.device, mesh.rank
         self.uses_int8 = uses_int8
+        self.loss_record = LossRecord()
 
     def send(self, tree: Any, peer: int) -> None:
         self.mesh.post(peer, TENSORS, self._pack(tree, False), waits_for_room=True)

@@ -74,14 +74,19 @@ def marking_own_streams() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def kept_in_step(device: torch.device) -> Iterator[None]:
-    """Surround a pass that every rank computes whole, whose fused dropout advances unlike generators differently."""
+def kept_in_step(device: torch.device, on_unlike_draws: Callable[[], object] = lambda: None) -> Iterator[None]:
+    """Surround a pass that every rank computes whole, whose fused dropout advances unlike generators differently.
+
+    Args:
+        on_unlike_draws: Is called if the ranks may have drawn different numbers in the pass.
+    """
     if not _marks:
         yield
         return
     state, before = torch.get_rng_state(), fingerprint(device)
     yield
     if fingerprint(device) != before:
+        on_unlike_draws()
         torch.set_rng_state(state)
         seed_torch(draw_seed(), device)
 

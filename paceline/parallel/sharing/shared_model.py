@@ -79,6 +79,17 @@ class WayRunner(ABC):
         """Accumulate the gradient of the mean loss that `work` computes. Return that loss, detached and unscaled."""
 
 
+class PassCheck:
+    """A check that some steps make before their training passes. This base class checks nothing."""
+
+    def is_due(self) -> bool:
+        """Return whether this step is checked. All machines must then reach `before_pass` for each of its passes."""
+        return False
+
+    def before_pass(self, work: Callable[[], Workload], caller: object) -> None:
+        """Check a pass if that is due. `work` returns the call with a detached copy of its inputs."""
+
+
 class SharedModel:
     """What all ways need. Call `route_to`, after a way has assigned the units.
 
@@ -95,6 +106,7 @@ class SharedModel:
         steps: Returns the number of the script's steps, which a resumed run continues.
         micro_batches_run: Varies the seeds of passes that were not seen to draw.
         audit_budget: The time of the trials and audits.
+        pass_check: Compares the machines' passes, and `loss_record` has what their losses are compared by.
         route: Gets each call, and the function that shares it. It may compute the call on this rank instead.
         has_room: Returns whether this rank has memory to spare for an audit.
     """
@@ -133,6 +145,8 @@ class SharedModel:
         self.own_inputs = OwnInputs(self.channel, lambda: self.steps())
         self.micro_batches_run = 0
         self.audit_budget = Budget(mesh)
+        self.pass_check = PassCheck()
+        self.loss_record = self.channel.loss_record
         self.has_room: Callable[[], bool] = lambda: True
         self.route: Callable[[Call, Callable[[], Any]], Any] = lambda _, share: share()
         if isinstance(self.channel, LinkChannel):
@@ -145,7 +159,14 @@ class SharedModel:
         def enter(module: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
             checkpoints.note_call(module)
             with reach.calling(module):
-                return self.start_call(runner.forward, Call(module, forward, args, kwargs))
+                return self.start_call(checked_forward, Call(module, forward, args, kwargs))
+
+        def checked_forward(call: Call) -> Any:
+            if call.is_training and not (call.is_in_backward or call.has_cache):
+                self.pass_check.before_pass(lambda: call.work, call.module)
+                if call.module.training:  # A validation may have other inputs on each machine.
+                    self.loss_record.add(trees.dense_tensors(call.arguments))
+            return runner.forward(call)
 
         self.runner = runner
         self.interceptor.enter = torch.compiler.disable(enter)
@@ -202,7 +223,9 @@ class SharedModel:
         """
         work = Workload(loss_fn, trees.detach(batch), is_loss=True, weight=weight)
         with self.mesh.sharing_exceptions("worker.backward()"):
-            loss = self.runner.run_loss(work, caller_of(loss_fn), scale or (lambda loss: loss))
+            caller = caller_of(loss_fn)
+            self.pass_check.before_pass(lambda: work, caller)
+            loss = self.runner.run_loss(work, caller, scale or (lambda loss: loss))
         micro_batches.continue_backward(batch, work.batch)
         return loss
 
@@ -236,7 +259,7 @@ class SharedModel:
                 using_shards(),
                 self.gradients.timed(call.is_training, is_shared=False),
                 self.interceptor.computing(),
-                randomness.kept_in_step(self.mesh.device),
+                randomness.kept_in_step(self.mesh.device, self.loss_record.skip_step),
             ):
                 return (yield call.arguments)
 

@@ -169,7 +169,7 @@ class BlackBox:
         # A black-box step sums the machines' gradients only at its end. They cannot wait for that if, for example, the
         # script has gradient hooks, which must see each pass's gradient on every machine.
         may_skip = is_unchanged and not self._has_late_effects and shared.gradients.can_wait
-        if not may_skip:
+        if shared.pass_check.is_due() or not may_skip:
             self._skippable.clear()  # That includes what has just been learned.
         # The optimizer has written the weights since the snapshot, so their stamps are read anew in each step.
         assert self._snapshot is not None

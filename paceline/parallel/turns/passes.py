@@ -383,6 +383,7 @@ class PassesInTurn(WayRunner):
         is_owner = self._mesh.rank == turn.owner
         tensors = turn.tensors
         self._mesh.check_in("a backward pass")
+        shared.loss_record.add(given[index] for index in sorted(given))
         if turn.batch is not None:
             turn.batch.on_backward(gradients.has_common_gradients)
         if turn.is_freed:

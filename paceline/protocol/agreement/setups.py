@@ -19,12 +19,14 @@ UNLESS_AUGMENTED = (
     "unless that is augmentation, sort file listings and seed random splits alike, or pass shard=False to prepare()"
 )
 HASH_SEED = "try PYTHONHASHSEED=0, "
+OTHER_VERSIONS = "library versions differ"
 
 
 def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: str = "worker") -> list[Difference]:
     """Return how `theirs`, the setup of `ranks[1]`, differs from that of `ranks[0]`. The data comes first.
 
-    Other data is fatal for machines, which the script sees as one process, and for workers whose data must not differ.
+    Other data, code or arguments are fatal for machines, which the script sees as one process. So is other data for
+    workers whose data must not differ.
     """
     if theirs.is_alone:
         return []
@@ -38,8 +40,10 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
         fix = hint + (SAME_DATA if must_agree else UNLESS_AUGMENTED)
         found.append(Difference(DataError(what, fix), ranks, is_certain and must_agree))
     for subject, places, fix in _code_differences(ours, theirs):
-        what = f"{second}'s {subject} from {first}'s: {_listed(places)}"
-        found += [Difference(ScriptError(what, fix), ranks)] if places else []
+        # Machines compare the outcome of a pass, which shows whether the libraries' versions matter.
+        if places and not (role == "machine" and subject == OTHER_VERSIONS):
+            what = f"{second}'s {subject} from {first}'s: {_listed(places)}"
+            found.append(Difference(ScriptError(what, fix), ranks, is_fatal=role == "machine"))
     return found
 
 
@@ -84,4 +88,4 @@ def _code_differences(ours: m.Setup, theirs: m.Setup) -> Iterator[tuple[str, lis
         for name, version in theirs.versions.items()
         if ours.versions.get(name, version) != version
     ]
-    yield "library versions differ", versions, "install the same versions on every machine"
+    yield OTHER_VERSIONS, versions, "install the same versions on every machine"

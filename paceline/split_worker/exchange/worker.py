@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline import job as jobs
 from paceline.artifacts.events.time_breakdown import Meter
 from paceline.errors import OptimizerError
-from paceline.exchange.allreduce.model_edits import encode_settings
+from paceline.exchange.allreduce.model_edits import encode_settings, override_hyperparameters
 from paceline.exchange.allreduce.worker import AllReduceExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.factory import create_exchange
@@ -263,7 +264,8 @@ class SplitExchange(Exchange):
         if not found:
             self._whole.refresh_locally()
             found = self._commands.agree("optimizer.step()", lambda: self._inspect(contribution.part))
-        if len({settings for settings, _ in found}) > 1:
+        has_other_settings = len({settings for settings, _ in found}) > 1
+        if has_other_settings and not self._can_follow_leader(contribution.part):
             raise OptimizerError(
                 f"the ranks of worker {self._client.rank} have different learning rates or other settings at step "
                 f"{self.steps[contribution.part]}{self._name_other_setting(contribution.part)}",
@@ -272,9 +274,23 @@ class SplitExchange(Exchange):
         bad = next((name for _, name in found if name is not None and contribution.weight > 0), None)
         check_finite(self._job, self._client.rank, self.steps[contribution.part], bad)
         counted = contribution if bad is None else dataclasses.replace(contribution, weight=0.0)
-        with self._shards.with_gradients(contribution.part):
+        settings = self._leaders_settings(contribution.part) if has_other_settings else None
+        with (
+            override_hyperparameters(self._shards.optimizers[contribution.part], settings),
+            self._shards.with_gradients(contribution.part),
+        ):
             result = self._commands.lead(lambda: self._contribute(counted), StepResult, "optimizer.step()")
         return result if bad is None else dataclasses.replace(result, discarded=True)
+
+    def _can_follow_leader(self, optimizer_index: int) -> bool:
+        """Machines act as the first one's process, so its settings count, as when a schedule follows the clock."""
+        return self._job.machines > 1 and optimizer_index not in self._shards.custom
+
+    def _leaders_settings(self, optimizer_index: int) -> Sequence[Mapping[str, Any]]:
+        """Return the hyperparameters of the leader's optimizer. All ranks call this."""
+        own = encode_settings(self._shards.optimizers[optimizer_index])
+        groups: list[dict[str, Any]] = msgspec.msgpack.decode(self._commands.mesh.broadcast(own, name="the settings"))
+        return groups
 
     def _name_other_setting(self, optimizer_index: int) -> str:
         """Describe the first hyperparameter in which the ranks differ. All ranks call this."""

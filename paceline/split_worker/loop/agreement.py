@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from paceline.errors import DataError, ModelError
+from paceline.errors import DataError, ModelError, ScriptError
 from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.job import Job
 from paceline.log import notice
@@ -20,6 +20,7 @@ from paceline.protocol.agreement.mismatch import Difference
 from paceline.protocol.agreement.random_numbers import RandomStateComparison
 from paceline.split_worker.loop.same_inputs import first_readers
 from paceline.split_worker.machines.group import MachineRefused
+from paceline.split_worker.same_result.comparisons import SameResult
 
 OWN_EDIT = (
     "probably the script changed a rank's copy or its gradient by a value of that rank. Make the same change on all "
@@ -34,7 +35,7 @@ def can_replace_machine(job: Job) -> bool:
 def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
     """Warn of ranks that differ from most others, or raise the error. All ranks call this.
 
-    A machine with other data is refused alone, and the others wait for a replacement.
+    A machine with other data, code or arguments is refused alone, and the others wait for a replacement.
     """
     if job.machines == 1 and mesh.rank not in first_readers(mesh):  # It is sent the batches that it loads differently.
         setup = msgspec.structs.replace(setup, data=None)
@@ -55,7 +56,7 @@ def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
             mesh.barrier("prepare()")  # It ends with the failure of the refused machine.
         try:
             next(each for each in found if each.ranks[1] == mesh.rank).warning(job.on_mismatch)
-        except DataError as error:
+        except (DataError, ScriptError) as error:
             raise MachineRefused(error.what, error.fix) from None
     for difference in found:
         notice(difference.warning(job.on_mismatch))
@@ -76,6 +77,7 @@ class ReplicatedTensors:
         self._job, self._worker = job, worker
         self._sampler = WeightSampler(job.on_mismatch != "ignore", is_stepped_here=True)
         self._reported: set[str] = set()
+        self._agreed_at = 0
 
     def sample(self, split: SplitModel, step: int) -> m.WeightSample | None:
         """Return what this rank must share for `compare`, if a check is due."""
@@ -83,8 +85,8 @@ class ReplicatedTensors:
             return None
         return self._sampler.take(step, [each.value if each.is_held else None for each in _replicated(split)])
 
-    def compare(self, split: SplitModel, step: int, shared: Sequence[Any]) -> None:
-        """Warn if the ranks' samples differ, or raise ModelError on all ranks."""
+    def compare(self, split: SplitModel, step: int, shared: Sequence[Any], machines: SameResult | None) -> None:
+        """Act on all ranks if their samples differ. `machines` reports that as a finding, and other ranks warn."""
         if None in shared:
             return
         samples, shards = msgspec.convert(shared, list[m.WeightSample]), _replicated(split)
@@ -94,10 +96,16 @@ class ReplicatedTensors:
                 found = [shards[i].name for i in weights.differing(samples[first], sample) if primaries[i] == first]
                 if names := [name for name in found if name not in self._reported]:
                     self._reported.update(names)
-                    ranks = f"{'machines' if self._job.machines > 1 else 'ranks'} {first} and {rank}"
-                    what = f"parameter {weights.listed(names)} differs between {ranks} of worker {self._worker}"
+                    if machines is not None:
+                        machines.report(
+                            rank, f"has other values in {weights.listed(names)}", self._agreed_at, fix=OWN_EDIT
+                        )
+                        continue
+                    ranks = f"ranks {first} and {rank} of worker {self._worker}"
+                    what = f"parameter {weights.listed(names)} differs between {ranks}"
                     error = ModelError(f"{what} at step {step}", OWN_EDIT)
                     notice(Difference(error, (first, rank)).warning(self._job.on_mismatch))
+        self._agreed_at = step
 
 
 def _replicated(split: SplitModel) -> list[ParameterShard]:

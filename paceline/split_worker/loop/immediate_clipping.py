@@ -40,6 +40,7 @@ class ImmediateClipper(SplitClipper):
     def by_norm(self, parameters: Any, max_norm: float, norm_type: float) -> Tensor:
         """Serve `clip_grad_norm_`."""
         parameters = listed(parameters)  # An iterator could not be read twice.
+        self._record_limit(max_norm)
         norm = self._try_shortcut(parameters, max_norm=float(max_norm), norm_type=float(norm_type))
         if norm is None:  # The ranks must gather their norms.
             shards, norm = self._shards_and_norm(parameters, norm_type)
@@ -48,11 +49,18 @@ class ImmediateClipper(SplitClipper):
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
         """Serve `clip_grad_value_`."""
+        self._record_limit(clip_value)
         self.clamp(parameters, clip_value)
 
     def by_given_norm(self, parameters: list[Tensor], max_norm: float, total_norm: Tensor) -> None:
         """Serve `clip_grads_with_norm_`."""
+        self._record_limit(max_norm)
         self.scale(parameters, max_norm, self._agree_on_norm(total_norm))
+
+    def _record_limit(self, limit: float) -> None:
+        """Each machine clips by its own script's limit, so the step compares those."""
+        if self._split.shared is not None:
+            self._split.shared.loss_record.add([float(limit)])
 
     def measure(
         self, parameters: Iterable[Tensor], norm_type: float = 2.0, must_be_finite: bool = False, foreach: Any = None

@@ -12,6 +12,7 @@ from paceline.model import trees
 from paceline.parallel.automatic.adaptive_model import AdaptiveModel
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.meetings import Phase
+from paceline.parallel.trials import is_auditing
 from paceline.parallel.turns.black_box import LibraryPass
 from paceline.parallel.turns.evaluation import EvaluationInTurns
 from paceline.parallel.turns.rotation import size_of
@@ -69,6 +70,10 @@ class SplitLoop(RunLoop):
             return function(batch)
         with self._in_flight.model_calls.as_one_pass(batch):
             return adaptive.library_loss(function, batch)
+
+    @property
+    def is_in_trial(self) -> bool:
+        return is_auditing()
 
     @property
     def has_deferred_gradients(self) -> bool:

@@ -18,6 +18,7 @@ from paceline.log import notice
 from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.parallel.automatic.repeated_work import RepeatedWork
 from paceline.parallel.forward_wrapper import remove_wrappers
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import OVERFLOW_CHECK, RankMesh
 from paceline.parallel.split_model import SplitModel
 from paceline.protocol import messages as m
@@ -28,6 +29,7 @@ from paceline.split_worker.loop.immediate_clipping import ImmediateClipper
 from paceline.split_worker.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.split_worker.machines.group import MachineRefused
+from paceline.split_worker.same_result.comparisons import SameResult
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import BatchSource, FsdpSlice
 from paceline.train.data.loader_state import END
@@ -110,6 +112,8 @@ class SplitPreparation(Preparation):
         assert isinstance(exchange, SplitExchange)
         remove_wrappers(self._model)
         stepper.statistics.watch(self._model)
+        if isinstance(self._mesh, LinkMesh) and self._mesh.size > 1 and job.on_mismatch != "ignore":
+            stepper.same_result = SameResult(self._mesh, job, self._model, self._optimizers)
         split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.checks.buffers.averaging
@@ -119,6 +123,8 @@ class SplitPreparation(Preparation):
         if split.shared is not None:
             split.shared.steps = lambda: stepper.count
             cleanup.enter_context(backward_passes.surrounding(split.shared.script_backward))
+            if stepper.same_result is not None:
+                stepper.same_result.watch(split.shared, self._is_in_loop)
         if (adaptive := split.adaptive) is not None:
             cleanup.callback(adaptive.frozen.close)
             while stepper.frozen_models:

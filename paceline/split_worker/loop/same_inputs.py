@@ -23,6 +23,7 @@ from paceline.parallel.sharing import input_differences
 from paceline.parallel.sharing.common_draws import drawing_alike
 from paceline.parallel.sharing.input_differences import SEED_FIX, Inputs
 from paceline.parallel.sharing.lazy_tensor import UnknownShape
+from paceline.split_worker.same_result.comparisons import SameResult
 from paceline.torch_private import current_graph_task_id
 from paceline.train import rng_state
 
@@ -140,7 +141,8 @@ class ModelCalls:
         self._copies: list[Tensor] = []
         """The tensors that `inputs` is the hash of. They are read only if the ranks' hashes differ."""
         self._unlike_draws = ""
-        self._has_warned = False
+        self._agreed_at: int | None = None
+        """The run's steps after the latest step whose inputs were compared."""
         self._solo_calls: int | None = None
         """The number of solo calls before the current call, if that has set `inputs`."""
 
@@ -185,11 +187,17 @@ class ModelCalls:
     def _on_gradient(self, _: Tensor) -> None:
         self.passes.add(current_graph_task_id())
 
-    def on_step(self, inputs: Sequence[int]) -> None:
-        """Compare all ranks' hashes. Raises DataError if ranks that share a batch computed on different data."""
+    def on_step(self, inputs: Sequence[int], steps: int, machines: SameResult | None) -> None:
+        """Compare all ranks' hashes in the step that follows so many `steps`.
+
+        Raises:
+            DataError: Ranks that share a batch have computed on different data. `machines` reports that as a finding.
+        """
         self.inputs, self._steps, self._copies, copies = 0, self._steps + 1, [], self._copies
         if mismatch(self._mesh, inputs) is not None:
-            self._compare(copies)
+            self._compare(copies, steps if self._agreed_at is None else self._agreed_at, machines)
+        if any(inputs):
+            self._agreed_at = steps + 1
         self._duplicates += bool(inputs[0]) and self._mesh.parallel.fsdp > 1 and len(set(inputs)) == 1
         if self._duplicates == self._steps == DUPLICATE_STEPS:
             notice(
@@ -197,12 +205,12 @@ class ModelCalls:
                 "worker.data_rank and worker.data_world"
             )
 
-    def _compare(self, tensors: Sequence[Tensor]) -> None:
+    def _compare(self, tensors: Sequence[Tensor], last_right_step: int, machines: SameResult | None) -> None:
         mesh, firsts = self._mesh, first_readers(self._mesh)
         ranks = mesh.all_gather("comparing the model's inputs", Inputs.summarize(tensors, mesh.device), Inputs)
         for rank, own in enumerate(ranks):
             first = firsts[mesh.index("fsdp", rank)]
-            warning = input_differences.compare(ranks[first], own, (first, rank), self._unlike_draws)
-            if warning and not self._has_warned:
-                self._has_warned = True
-                notice(warning)
+            if machines is None:
+                input_differences.compare(ranks[first], own, (first, rank), self._unlike_draws)
+            elif (found := input_differences.find_difference(ranks[first], own, self._unlike_draws)) is not None:
+                machines.report(rank, "gives the model different inputs", last_right_step, found.detail, found.fix)

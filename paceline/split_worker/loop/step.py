@@ -34,11 +34,13 @@ from paceline.exchange.interfaces import Contribution, StepResult
 from paceline.parallel.automatic.repeated_work import RepeatedWork
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.pipeline.reviews import StepFindings
+from paceline.parallel.sharing.loss_record import LossSummary
 from paceline.parallel.split_model import SplitModel
 from paceline.split_worker.exchange.worker import Inspection, SplitExchange
 from paceline.split_worker.loop.agreement import ReplicatedTensors, compare_random_states
 from paceline.split_worker.loop.in_flight_batches import SplitInFlightBatches
 from paceline.split_worker.loop.timeline import PipelineTimeline
+from paceline.split_worker.same_result.comparisons import SameResult
 from paceline.train.checks.local_gradients import LocalGradientCheck
 from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
@@ -58,6 +60,7 @@ class StepReport(msgspec.Struct, array_like=True):
         memory: The memory use of a rank other than the leader, if it is due for the log.
         random_hashes: Hashes of the random generators after the previous step, if they are compared.
         findings: What the rank's pipeline stages have noticed.
+        loss: What the script's loss has contributed on this machine, if the machines compare that.
     """
 
     inputs: int
@@ -70,6 +73,7 @@ class StepReport(msgspec.Struct, array_like=True):
     memory: dict[str, Any] | None
     random_hashes: dict[str, str]
     findings: StepFindings
+    loss: LossSummary | None
 
 
 class SplitStepper(Stepper):
@@ -86,6 +90,7 @@ class SplitStepper(Stepper):
         frozen_models: Models from `worker.prepare_frozen`, which wait here until `prepare` has made `split`.
         repeated_work: Times the script's own code between steps, which every machine repeats. Only the leader of
             `paceline run` has one.
+        same_result: Compares this machine with the others. It is None unless several machines form the worker.
     """
 
     split: SplitModel
@@ -96,6 +101,7 @@ class SplitStepper(Stepper):
         self.checks.local_gradients = SplitGradientCheck(self)
         self.frozen_models: list[nn.Module] = []
         self.repeated_work: RepeatedWork | None = None
+        self.same_result: SameResult | None = None
         self._replicated = ReplicatedTensors(context.job, context.rank)
         self._memory = MemorySampler()
         self._pipeline_log = PipelineTimeline(context.log)
@@ -186,6 +192,7 @@ class SplitStepper(Stepper):
             memory=None if self.split.mesh.is_leader else self._memory.sample(self._context.meter.devices),
             random_hashes=self.checks.random_hashes,
             findings=StepFindings() if pipeline is None else pipeline.take_findings(),
+            loss=None if self.split.shared is None else self.split.shared.loss_record.take(),
         )
         self.checks.random_hashes = {}
         place = f"step() of optimizer {optimizer_index}" if optimizer_index else "optimizer.step()"
@@ -205,8 +212,11 @@ class SplitStepper(Stepper):
                     self._context.log.write("memory", rank=rank, **report.memory)
             # The script must see a `.grad` of None only if no rank has a gradient for that parameter.
             split.whole.learn_gradients([each.has_gradients for each in reports])
-            self._replicated.compare(split, self.count, [each.weight_sample for each in reports])
-            self._in_flight.model_calls.on_step([each.inputs for each in reports])
+            same_result = self.same_result
+            self._replicated.compare(split, self.count, [each.weight_sample for each in reports], same_result)
+            self._in_flight.model_calls.on_step([each.inputs for each in reports], self.count, same_result)
+            if same_result is not None:
+                same_result.before_update([each.loss for each in reports], self.count)
         exchange = self._context.exchange
         assert isinstance(exchange, SplitExchange)
         exchange.inspections = [each.inspection for each in reports if each.inspection is not None]

@@ -22,7 +22,7 @@ FIRST_LIBRARIES = ("torch", "paceline", "numpy")
 
 PER_PROCESS_FLAG = re.compile(
     r"--(.*[-_])?((local|node|global|machine)[-_]rank|device|devices|gpu|gpus|token|key|secret|password|invitation)"
-    r"|--rank"
+    r"|--(.*[-_])?(dir|folder|num[-_]workers)|--rank"
 )
 """Flags that differ between processes by design, or whose values must not appear in a log."""
 

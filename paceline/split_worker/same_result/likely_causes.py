@@ -1,0 +1,141 @@
+"""List what differs between two machines, to explain why they compute different results.
+
+Nothing here decides whether a result is wrong. It only words the message of a check that has found that.
+"""
+
+from __future__ import annotations
+
+import numbers
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import xxhash
+from msgspec import Struct
+from torch import nn
+
+from paceline.parallel.mesh import RankMesh
+from paceline.parallel.script_code import is_entered, is_script
+from paceline.train.checks.process_setup import describe_setup
+
+MAX_NAMED = 4
+MAX_ITEMS = 200
+MAX_DEPTH = 2
+"""Settings are looked for in containers and objects of up to so many items, and nested so deeply."""
+
+HASHED_BYTES = 1 << 20
+
+CLOCK_S = 1e5
+"""A larger float is more probably the time than a setting."""
+
+QUOTED_WORD = re.compile(r"""["']([\w./~-]+)["']""")
+OWN_TO_MACHINE = re.compile(r"rank|pid|process|main|device|thread|time|loss", re.IGNORECASE)
+"""The names of variables that differ between machines anyway, or only as a result."""
+
+
+class Facts(Struct):
+    """What one machine's program may have depended on. It holds no text of a variable, which might be a secret.
+
+    Attributes:
+        files: The hashes of the files that the program's code or arguments name.
+        environment: The hashes of the environment variables that they name.
+        settings: The numbers and flags among the program's variables and the model's attributes.
+    """
+
+    files: dict[str, str]
+    environment: dict[str, str]
+    settings: dict[str, float]
+    versions: dict[str, str]
+
+
+def gather(mesh: RankMesh, model: nn.Module | None) -> list[Facts]:
+    """Return the facts of each rank, which include the attributes of any `model`. All machines call this."""
+    return mesh.all_gather("the differences between the machines", _collect(model), Facts)
+
+
+def explain(first: Facts, other: Facts, machine: int) -> str:
+    """Return a sentence on how the `other` machine differs from the first, or "" if nothing is known to."""
+    found = list(differences(first, other))
+    return f"On machine {machine}, {', '.join(found[:MAX_NAMED])}" if found else ""
+
+
+def differences(first: Facts, other: Facts) -> Iterator[str]:
+    """Yield a clause for each way in which the `other` machine differs, the likeliest causes first.
+
+    >>> first = Facts({"local.json": "a"}, {}, {"smoothing": 0.5}, {"torch": "2.9"})
+    >>> list(differences(first, Facts({}, {"MODE": "b"}, {"smoothing": 0.0}, {"torch": "2.9"})))
+    ['the file local.json is missing', 'the environment variable MODE differs', 'smoothing is 0 instead of 0.5']
+    """
+    kinds = {"the file": (first.files, other.files), "the environment variable": (first.environment, other.environment)}
+    for kind, (ours, theirs) in kinds.items():
+        for name in sorted(ours.keys() | theirs.keys()):
+            if ours.get(name) != theirs.get(name):
+                yield f"{kind} {name} {'differs' if name in theirs else 'is missing'}"
+    shown = set()
+    for name, value in first.settings.items():
+        pair = (other.settings.get(name, value), value)
+        if repr(pair[0]) != repr(value) and pair not in shown:  # One setting often reaches many variables and layers.
+            shown.add(pair)
+            yield f"{name} is {pair[0]:g} instead of {value:g}"
+    for name, version in first.versions.items():
+        if other.versions.get(name, version) != version:
+            yield f"{name} has version {other.versions[name]} instead of {version}"
+
+
+def _collect(model: nn.Module | None) -> Facts:
+    words = _named_words()
+    settings = dict(_program_settings())
+    for path, module in () if model is None else model.named_modules():
+        settings.update(_numbers(f"model.{path}".rstrip("."), vars(module), MAX_DEPTH - 1))
+    return Facts(
+        files={word: _hash_file(word) for word in words if os.path.isfile(word) and os.access(word, os.R_OK)},
+        environment={word: xxhash.xxh32_hexdigest(os.environb[word.encode()]) for word in words if word in os.environ},
+        settings=settings,
+        versions=describe_setup(None).versions,
+    )
+
+
+def _named_words() -> set[str]:
+    """Return the program's arguments, and the quoted words in its own source files."""
+    words = {word.rpartition("=")[2] for word in sys.argv[1:] if word.isprintable()}
+    for name in filter(is_script, list(sys.modules)):
+        path = getattr(sys.modules[name], "__file__", None)
+        if isinstance(path, str) and path.endswith(".py") and os.path.isfile(path):
+            words.update(QUOTED_WORD.findall(Path(path).read_text(encoding="utf-8", errors="replace")))
+    return words
+
+
+def _hash_file(path: str) -> str:
+    with open(path, "rb") as file:
+        return f"{os.path.getsize(path)} {xxhash.xxh32_hexdigest(file.read(HASHED_BYTES))}"
+
+
+def _program_settings() -> Iterator[tuple[str, float]]:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if is_script(str(frame.f_globals.get("__name__"))):
+            yield from _numbers("", frame.f_globals | frame.f_locals, MAX_DEPTH)
+        frame = frame.f_back
+
+
+def _numbers(path: str, members: Mapping[Any, Any], depth: int) -> Iterator[tuple[str, float]]:
+    for key, value in list(members.items())[:MAX_ITEMS]:
+        if not isinstance(key, str) or key.startswith("_") or not key.isprintable() or OWN_TO_MACHINE.search(key):
+            continue
+        name = f"{path}.{key}".lstrip(".")
+        if isinstance(value, numbers.Real):
+            if abs(float(value)) < CLOCK_S:
+                yield name, float(value)
+        elif depth and isinstance(value, dict):
+            yield from _numbers(name, value, depth - 1)
+        elif depth and not isinstance(value, nn.Module) and _is_settings(value):
+            yield from _numbers(name, vars(value), depth - 1)
+
+
+def _is_settings(value: object) -> bool:
+    is_named_so = type(value).__name__.endswith(("Namespace", "Config")) and hasattr(value, "__dict__")
+    return is_named_so or is_entered(value, set())
