@@ -6,4 +6,5 @@ which of them trains. So every Python process of the copy is prepared alike, and
 `command.py` finds the program, and `copies.py` starts and watches its copies on one host. Inside a copy,
 `site/sitecustomize.py` runs first, and calls `preparation.py` and `integrations/unmodified.py`. `channel.py` connects
 the two sides. `standby.py` lets further copies import their libraries while they wait for the first.
+`output.py` carries what a copy prints.
 """

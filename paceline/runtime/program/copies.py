@@ -24,6 +24,7 @@ from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, S
 from paceline.runtime.process.interpreter import THREADS, hash_seed_variables, path_variables
 from paceline.runtime.program import channel, command, host_gpus, standby
 from paceline.runtime.program.channel import Assignment, Channel
+from paceline.runtime.program.output import ProgramOutput, secret_values
 
 logger = logging.getLogger(__name__)
 
@@ -33,32 +34,28 @@ KILL_S = 10.0
 
 
 class Copy:
-    """One execution of the command, in a process group of its own. Its output goes to the file `log`."""
+    """One execution of the command, in a process group of its own. Its output is also appended to the file `log`."""
 
     def __init__(self, words: Sequence[str], environment: dict[str, str], link: Channel, log: Path) -> None:
         self.channel, self.log = link, log
         self._trainer: psutil.Process | None = None
+        self._output = ProgramOutput(log, secret_values(link.assignment.job.get("env", ()), environment))
         try:
-            with log.open("ab") as output:
-                self._position = output.tell()
-                self._process = subprocess.Popen(
-                    words,
-                    stdin=subprocess.DEVNULL,
-                    stdout=output,
-                    stderr=output,
-                    env=environment | {channel.FOLDER: str(link.folder)},
-                    start_new_session=True,
-                )
+            self._process = subprocess.Popen(
+                words,
+                stdin=subprocess.DEVNULL,
+                stdout=self._output.writer,
+                stderr=self._output.writer,
+                env=environment | {channel.FOLDER: str(link.folder)},
+                start_new_session=True,
+            )
         except OSError as error:
             raise ScriptError(f"cannot start {words[0]}: {error}", "check that it runs without paceline") from None
+        finally:
+            os.close(self._output.writer)
 
     def new_output(self) -> bytes:
-        with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(self._position)
-            data = file.read()
-            self._position += len(data)
-            return data
-        return b""
+        return self._output.take()
 
     def exit_code(self) -> int | None:
         """Return the exit code of the command itself, or the negative number of the signal that has ended it."""
