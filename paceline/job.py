@@ -53,6 +53,9 @@ _FIRST_RELEASE_ORDER = (
     "link_bits_per_s lanes overlap host port threads name runs args"
 )
 
+TEXT_KEYS = ("workers", "hosts", "env")
+"""On the command line, these are text although their type is not."""
+
 
 def _accepting_aliases(cls: Any) -> Any:
     """Let the constructor accept every spelling of its keys, and the first release's `Job(script, when, ...)`."""
@@ -251,6 +254,9 @@ class Job:
     """The Python that has paceline on the `hosts`. By default, it is looked for in the usual places."""
     remote_folder: str = ""
     """The folder on the `hosts` that receives the project."""
+    env: list[str] = field(default_factory=list)
+    """The names of secret environment variables that the `hosts` get, as in "HF_TOKEN,WANDB_API_KEY". Their values are
+    never stored. The program's other variables reach the hosts without it."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
@@ -596,7 +602,7 @@ def with_sets(table: dict[str, Any], sets: tuple[str, ...]) -> dict[str, Any]:
             place = place[key]
         if keys == ["when", "kind"]:
             place.clear()
-        is_text = len(keys) == 1 and (values.field_types(Job).get(keys[0]) is str or keys[0] in ("workers", "hosts"))
+        is_text = len(keys) == 1 and (values.field_types(Job).get(keys[0]) is str or keys[0] in TEXT_KEYS)
         place[keys[-1]] = value.strip().strip('"') if is_text else toml_value(value.strip())
     return result
 

@@ -134,6 +134,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
     if own is None:
         return list(argv)
     out: list[str] = []
+    named: list[str] = []
     rest = iter(_with_recompute_value(argv))
     for word in rest:
         if word == "--":
@@ -151,14 +152,17 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         path = flag[2:].replace("-", "_")
         if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
             path, value = path.removeprefix("no_"), "false"
-        elif path == "no_hosts" and not equals:
-            path = "hosts"
+        elif path in ("no_hosts", "no_env") and not equals:
+            path = path.removeprefix("no_")
         elif path in ("offer_project", "ddp") and not equals:
             value = "true"
         elif not equals:
             value = next(rest, "")
             if not value or value.startswith("--"):
                 raise JobError(f"{flag} has no value", f"write it as {flag} VALUE")
+        if path == "env":  # As with docker, the flag may be repeated.
+            named = [*named, value] if value else []
+            value = ",".join(named)
         out += ["--set", f"{path}={value}"]
     return out
 

@@ -1,4 +1,4 @@
-"""Read and validate the settings `hosts`, `remote_python` and `remote_folder`."""
+"""Read and validate the settings `hosts`, `env`, `remote_python` and `remote_folder`."""
 
 from __future__ import annotations
 
@@ -63,6 +63,13 @@ def check(job: Any) -> None:
         SshHost.parse(text)
         if text in job.hosts[:index]:
             raise JobError(f"hosts names {text} twice", "name each machine once")
+    for text in job.env:
+        name, has_value, _ = text.partition("=")
+        if has_value:  # The value may be a secret, so the error does not repeat it.
+            fix = f"set the variable in your shell, and give only its name: --env {name}"
+            raise JobError(f"env gives a value for {name}, which other users could read on the command line", fix)
+        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII):
+            raise JobError("env has an entry that is not the name of a variable", "write it as in --env HF_TOKEN")
     for key in ("remote_python", "remote_folder"):
         path = getattr(job, key)
         if not path.isprintable():

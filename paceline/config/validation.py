@@ -24,7 +24,7 @@ MAX_NAME_BYTES = 255
 
 DDP_SETTINGS = (
     "ddp", "command", "workers", "max_restarts", "codec", "listen", "advertise", "tls", "network", "offer_project",
-    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python", "remote_folder",
+    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python", "remote_folder", "env",
 )  # fmt: skip
 """The settings that apply with `ddp`. The program itself decides what the others would."""
 MAX_DDP_RANKS = 64

@@ -95,7 +95,7 @@ def _from_text(name: str, kind: Any, text: str) -> Any:
         if name == "save_every" and not count and text.strip().lower() != "auto":
             Seconds(text.lower())  # Raise here, so that the error names the setting.
         return int(count[1]) if count else text.strip().lower()
-    if name == "hosts":
+    if name in ("hosts", "env"):
         return [each.strip() for each in text.split(",")] if text.strip() else []
     if name == "via":
         return short_form(text, backends.KINDS, SYNONYMS["via"])

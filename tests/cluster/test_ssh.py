@@ -1,6 +1,7 @@
 """`paceline run --hosts` against a real sshd, whose port is the only open one on either host."""
 
 import contextlib
+import json
 import os
 import shlex
 import shutil
@@ -68,6 +69,21 @@ dist.all_reduce(total)
 pathlib.Path("total").write_text(str(total.unique().tolist()))
 """
 
+SETTINGS = """
+import json, os, pathlib, torch.distributed as dist
+
+cache = pathlib.Path("cache/value")
+seen = [os.getenv("smoothing".upper()), os.getenv("ONLY_THERE"), os.environ["HF_TOKEN"], cache.exists()]
+dist.init_process_group("gloo")
+cache.parent.mkdir(exist_ok=True)
+cache.write_text(os.popen("env | grep -c private-[v]alue").read())
+pathlib.Path(f"part-{dist.get_rank()}").touch()
+print("logging in with", seen[2])
+everyone = [None, None]
+dist.all_gather_object(everyone, seen)
+pathlib.Path(os.environ["GATES"], f"seen-{dist.get_rank()}").write_text(json.dumps(everyone))
+"""
+
 RUN_PORT = 7000
 TWO_HALVES = "--shares 1,1 --machines 2"
 
@@ -86,7 +102,7 @@ class Lab(contextlib.ExitStack):
         ssh_server.admit_only(self.here, RUN_PORT)  # Only the test of the direct link listens there.
         ssh_server.admit_only(self.there, PORT)
         mounts = {self.project: "4k", self.full: "16k"}
-        server = SshServer(self.there, namespaces.address(1), {"GATES": str(self.gates)}, mounts)
+        server = SshServer(self.there, namespaces.address(1), {"GATES": str(self.gates), "ONLY_THERE": "1"}, mounts)
         self.server = self.enter_context(server)
 
     def start(self, words, prefix=""):
@@ -157,6 +173,44 @@ def test_the_readmes_command_gives_a_trainer_script_the_plain_weights(lab, tmp_p
     assert "machines 0 and 1 take turns" in output
     assert list(lab.server.home.glob("paceline-projects/*/project/imports-*.txt"))
     lab.assert_nothing_is_left()
+
+
+def test_a_host_gets_the_settings_and_only_a_named_secret_and_loses_what_was_deleted(lab):
+    (lab.project / "settings.py").write_text(SETTINGS)
+    shell = "env SMOOTHING=0.5 HF_TOKEN=named-value CUSTOMER=private-value OTHER_TOKEN=private-value"
+    run = f"run --ddp --hosts {ALIAS}"
+    output = lab.start(f"{run} -- python settings.py", shell).expect_exit(1)
+    assert "`--env HF_TOKEN`" in output.rpartition("error: ")[2]
+
+    for _ in range(2):
+        output = lab.start(f"{run} --env HF_TOKEN -- python settings.py", shell).expect_exit()
+        assert json.loads((lab.gates / "seen-0").read_text()) == [["0.5", None, "named-value", False]] * 2
+        shutil.rmtree(lab.project / "cache")
+
+    (copy,) = lab.server.home.glob("paceline-projects/*/project")
+    assert (copy / "cache/value").read_text() == "0\n"
+    assert (copy / "part-1").exists()
+    stored = [path for folder in (lab.project, lab.server.folder) for path in folder.rglob("*") if path.is_file()]
+    assert not [path for path in stored if b"named-value" in path.read_bytes()]
+    assert "logging in with ***" in output
+
+
+def test_a_resumed_run_keeps_the_names_of_its_secrets(lab, plain_weights):
+    (lab.project / "train.py").write_text(f"import os\ntoken = os.environ['HF_TOKEN']\n{PROGRAM}")
+    (lab.gates / "hold").touch()
+    run = lab.start(
+        f"run --hosts {ALIAS} --env HF_TOKEN --name a {TWO_HALVES} -- python train.py", "env HF_TOKEN=value-1"
+    )
+    run.wait_for((lab.gates / "held-here").exists)
+    run.process.send_signal(signal.SIGINT)
+    run.wait_for(lambda: "saving" in run.output)
+    lab.release()
+    run.expect_exit(130)
+    assert not [path for path in lab.project.rglob("*") if path.is_file() and b"value-1" in path.read_bytes()]
+
+    assert "--env names HF_TOKEN" in lab.start("run --resume runs/a").expect_exit(2)
+    lab.start("run --resume runs/a", "env HF_TOKEN=value-2").expect_exit()
+    lab.assert_weights(plain_weights)
 
 
 def test_one_command_gives_the_plain_weights_and_keeps_odd_names_as_text(lab, plain_weights):

@@ -1,5 +1,6 @@
 """The parts of `paceline run --hosts` that need no sshd. `tests/cluster/test_ssh.py` has whole runs."""
 
+import compileall
 import contextlib
 import hashlib
 import os
@@ -328,7 +329,7 @@ class Copies:
         self._locks = []
         monkeypatch.setattr(os, "set_inheritable", lambda lock, _: self._locks.append(lock))
 
-    def update(self, contents):
+    def update(self, contents, mode=0o644, folder_modes=None):
         def download(files, scratch):
             self.downloaded = [file.path for file in files]
             for file in files:
@@ -337,11 +338,12 @@ class Copies:
             return scratch
 
         files = [
-            m.ProjectFile(path, len(data), zlib.crc32(data), hashlib.sha256(data).hexdigest(), False)
+            m.ProjectFile(path, len(data), zlib.crc32(data), hashlib.sha256(data).hexdigest(), mode)
             for path, data in contents.items()
         ]
         self.downloaded = []
-        return kept_copy.update(self.parent, "project", ascii(contents), files, download)
+        offer = m.ProjectOffer(files=tuple(files), folder_modes=folder_modes or {})
+        return kept_copy.update(self.parent, "project", ascii([contents, mode]), offer, download)
 
     def end_joins(self):
         while self._locks:
@@ -370,6 +372,25 @@ def test_a_copy_gets_only_changes_and_loses_nothing_that_was_written_there(copie
     assert copies.update(offered) == folder
     assert copies.downloaded == ["edited", "old", "changed there"]
     assert contents_of(folder) == offered | {"output": b"mine", f"{kept_copy.REPLACED}/changed there": b"mine"}
+
+
+def test_a_copy_has_the_first_machines_modes_also_where_only_they_have_changed(copies):
+    for mode, folder_mode in ((0o755, 0o755), (0o600, 0o700)):
+        folder = copies.update({"data/a": b"1"}, mode, {"data": folder_mode})
+        copies.end_joins()
+        found = [(folder / path).stat().st_mode & 0o777 for path in ("data/a", "data", ".")]
+        assert found == [mode, folder_mode, 0o700]
+    assert not copies.downloaded
+
+
+def test_a_deleted_package_leaves_nothing_to_import(copies):
+    folder = copies.update({"train.py": b"", "extra/__init__.py": b"", "edited/a.py": b""})
+    copies.end_joins()
+    (folder / "edited/a.py").write_bytes(b"mine = 1")
+    compileall.compile_dir(folder, quiet=1)
+    copies.update({"train.py": b""})
+    assert [path.name for path in folder.glob("[!._]*")] == ["train.py"]
+    assert (folder / kept_copy.REPLACED / "edited/a.py").read_bytes() == b"mine = 1"
 
 
 def test_a_copy_in_use_and_a_users_own_folder_stay_as_they_are(copies):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from paceline.protocol.messages.base import Message
 
@@ -15,20 +15,20 @@ class RequestProject(Message, frozen=True, tag="RequestProject"):
 
 
 class ProjectFile(Struct, frozen=True):
-    """An offered file. `path` is relative to the project's folder."""
+    """An offered file. `path` is relative to the project's folder, and `mode` has its permission bits."""
 
     path: str
     nbytes: int
     crc32: int
     sha256: str
-    is_executable: bool = False
+    mode: int = 0o644
 
 
 class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
     """The project in the folder called `name`. It has no `name` and no `files` if the run offers nothing.
 
     `command` is the job's. If that is empty, `script` has the train function and its arguments. `withheld` has lines of
-    text that say what stays on the serving machine.
+    text that say what stays on the serving machine. `folder_modes` has the permission bits of the files' folders.
     """
 
     name: str = ""
@@ -37,6 +37,7 @@ class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
     script: tuple[str, ...] = ()
     withheld: tuple[str, ...] = ()
     run: str = ""
+    folder_modes: dict[str, int] = field(default_factory=dict)
 
 
 class ProjectFileChanged(Message, frozen=True, tag="ProjectFileChanged"):

@@ -24,7 +24,7 @@ from paceline.log import TransferProgress
 from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.project import consent, kept_copy, rules
-from paceline.runtime.project.kept_copy import is_intact, make_executable
+from paceline.runtime.project.kept_copy import is_intact, set_modes
 from paceline.runtime.project.versions import report_version_differences
 
 REPLY_TIMEOUT_S = 30.0
@@ -60,11 +60,13 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
         script = [*own_script, *offer.script[1:]]
     if not (command := script or offer.command):
         raise JobError("the run names no script or command", "name one: `paceline join --fetch script.py:train`")
-    digest = hashlib.sha256(msgspec.json.encode([offer.run, offer.command, offer.script, offer.files])).hexdigest()
+    digest = hashlib.sha256(
+        msgspec.json.encode([offer.run, offer.command, offer.script, offer.files, offer.folder_modes])
+    ).hexdigest()
     name = "-".join(re.findall(r"\w+", offer.name[:40])) or "project"
     if rules.OVER_SSH in os.environ:  # The user who has started the run is this machine's too.
         report_version_differences(invited)
-        folder = kept_copy.update(parent, name, digest, offer.files, lambda *what: _Download(invited, *what).run())
+        folder = kept_copy.update(parent, name, digest, offer, lambda *what: _Download(invited, *what).run())
         return Fetched(folder, command)
     folder = parent / f"{name}-{digest[:8]}"
     if _is_fetched(folder, digest):
@@ -79,7 +81,7 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
     report_version_differences(invited)
     if asks:
         consent.ask(offer, folder.name)
-    _create(folder, digest, invited, offer.files)
+    _create(folder, digest, invited, offer)
     consent.say(f"Fetched the project into {folder}")
     return Fetched(folder, command)
 
@@ -110,10 +112,11 @@ def _is_fetched(folder: Path, digest: str) -> bool:
     return False
 
 
-def _create(folder: Path, digest: str, invited: Invitation, files: Sequence[m.ProjectFile]) -> None:
+def _create(folder: Path, digest: str, invited: Invitation, offer: m.ProjectOffer) -> None:
     try:
         with tempfile.TemporaryDirectory(prefix=f".{folder.name}-", dir=folder.parent) as scratch:
-            complete = _Download(invited, files, Path(scratch)).run()
+            complete = _Download(invited, offer.files, Path(scratch)).run()
+            set_modes(complete, offer)
             (complete / rules.FETCHED_MARK).write_text(digest)
             complete.rename(folder)
     except OSError as error:
@@ -179,5 +182,3 @@ class _Download:
             raise JobError(what, "rename one of them on the serving machine")
         path.parent.mkdir(parents=True, exist_ok=True)
         (self._scratch / file.sha256).rename(path)
-        if file.is_executable:
-            make_executable(path)

@@ -1,16 +1,104 @@
-"""Apply the `.gitignore` files in and above a folder, whether or not git is installed."""
+"""Find the files that git ignores. Where git cannot say, as outside a repository, its rules are applied here."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
+import subprocess
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from pathspec import GitIgnoreSpec
 
 from paceline.errors import JobError
+
+GIT_S = 60.0
+
+
+class IgnoreRules(ABC):
+    """The rules for the entries of one folder."""
+
+    @abstractmethod
+    def inside(self, folder: Path) -> IgnoreRules:
+        """Return the rules for one of those entries. Raises JobError if they cannot be read."""
+
+    @abstractmethod
+    def ignored(self, entries: Sequence[Path]) -> set[Path]:
+        """Return the entries that a rule excludes, even if they are tracked. Raises JobError if that is unknown."""
+
+
+def rules_above(root: Path) -> IgnoreRules:
+    """Return the rules that `root` inherits: up to the top of its repository, or from all parents without one."""
+    top = next((folder for folder in (root, *root.parents) if os.path.exists(folder / ".git")), None)
+    # git would ignore all of a project that lies in an ignored folder, although the user has started it there.
+    if top is not None and _is_repository(top) and (top == root or not _Git((top,)).ignored([root])):
+        return _Git((top,))
+    base = top or root
+    config = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    users_file = _git_output(base, "config", "--path", "core.excludesFile") or os.path.join(config, "git/ignore")
+    found = _Imitation(_read(base / users_file, base) + _read(_common_folder(base) / "info/exclude", base))
+    for folder in reversed(root.parents):
+        if top is None or folder.is_relative_to(top):
+            found = found.inside(folder)
+    return found
+
+
+@dataclass(frozen=True)
+class _Git(IgnoreRules):
+    """Asks git. In a submodule, the rules of the repositories around it count too."""
+
+    repositories: tuple[Path, ...]
+
+    def inside(self, folder: Path) -> _Git:
+        is_nested = folder not in self.repositories and os.path.exists(folder / ".git") and _is_repository(folder)
+        return _Git((*self.repositories, folder)) if is_nested else self
+
+    def ignored(self, entries: Sequence[Path]) -> set[Path]:
+        found: set[Path] = set()
+        for top in self.repositories if entries else ():
+            # Without "./", git would read a name that begins with a colon as a pattern.
+            by_name = {b"./" + os.fsencode(entry.relative_to(top)): entry for entry in entries}
+            done = _git(top, "check-ignore", "--no-index", "-z", "--stdin", given=b"\0".join(by_name) + b"\0")
+            # git only warns of an ignore file that it cannot read, and what that lists must not travel.
+            if done is None or done.returncode not in (0, 1) or b"unable to access" in done.stderr:
+                said = "it has not answered" if done is None else done.stderr.decode(errors="replace").strip()
+                what = f"git cannot tell which files it ignores in {entries[0].parent}: {said}"
+                raise JobError(what, "make `git status` work there without a warning to offer the project")
+            found.update(by_name[name] for name in done.stdout.split(b"\0") if name)
+        return found
+
+
+def _git(folder: Path, *words: str, given: bytes = b"") -> subprocess.CompletedProcess[bytes] | None:
+    """Return None if git is not installed, or does not answer."""
+    # In a hook of git, these name the repository that has called it.
+    environment = {name: value for name, value in os.environ.items() if name not in ("GIT_DIR", "GIT_WORK_TREE")}
+    environment["LC_ALL"] = "C"
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        command = ["git", "-C", str(folder), *words]
+        return subprocess.run(command, input=given, capture_output=True, env=environment, timeout=GIT_S, check=False)
+    return None
+
+
+def _git_output(folder: Path, *words: str) -> str:
+    done = _git(folder, *words)
+    return os.fsdecode(done.stdout).removesuffix("\n") if done is not None and not done.returncode else ""
+
+
+def _is_repository(folder: Path) -> bool:
+    """Return whether git works in this folder as the top of a repository. It refuses one of another user."""
+    return _git_output(folder, "rev-parse", "--show-toplevel") == str(folder)
+
+
+def _common_folder(top: Path) -> Path:
+    """Return the repository's own folder. In a submodule or a second working tree, `.git` is a file that names it."""
+    folder = top / ".git"
+    with contextlib.suppress(OSError):
+        folder = top / os.fsdecode(folder.read_bytes()).removeprefix("gitdir:").strip()
+        folder /= os.fsdecode((folder / "commondir").read_bytes()).strip()
+    return folder
 
 
 class _Rule:
@@ -37,28 +125,19 @@ class _Rule:
 
 
 @dataclass(frozen=True)
-class IgnoreRules:
-    """The rules for the entries of one folder. The last one that matches decides."""
+class _Imitation(IgnoreRules):
+    """Applies the lines of the ignore files. The last one that matches decides."""
 
-    rules: tuple[_Rule, ...] = ()
+    rules: tuple[_Rule, ...]
 
-    @classmethod
-    def above(cls, root: Path) -> IgnoreRules:
-        """Read the rules that `root` inherits: up to the top of its repository, or from all parents without one."""
-        top = next((folder for folder in (root, *root.parents) if os.path.exists(folder / ".git")), None)
-        config = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-        base = top or root
-        found = cls(_read(Path(config, "git/ignore"), base) + _read(base / ".git/info/exclude", base))
-        for folder in reversed(root.parents):
-            if top is None or folder.is_relative_to(top):
-                found = found.inside(folder)
-        return found
+    def inside(self, folder: Path) -> _Imitation:
+        return _Imitation(self.rules + _read(folder / ".gitignore", folder))
 
-    def inside(self, folder: Path) -> IgnoreRules:
-        """Add the rules of a folder's own `.gitignore`. Raises JobError if it cannot be read."""
-        return IgnoreRules(self.rules + _read(folder / ".gitignore", folder))
+    def ignored(self, entries: Sequence[Path]) -> set[Path]:
+        return set(filter(self._ignores, entries))
 
-    def ignores(self, path: Path, is_folder: bool) -> bool:
+    def _ignores(self, path: Path) -> bool:
+        is_folder = os.path.isdir(path) and not os.path.islink(path)
         return next((rule.ignores for rule in reversed(self.rules) if rule.matches(path, is_folder)), False)
 
 

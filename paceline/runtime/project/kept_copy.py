@@ -1,7 +1,7 @@
 """The one copy of a project that a host of `--hosts` keeps from run to run. It is updated in place.
 
-Only offered files are replaced or removed, so what programs have written there stays. A `paceline join` holds a shared
-lock on its copy. A run with other files meanwhile gets a second copy, so that no program's code changes under it.
+What the first machine has deleted is removed, and what programs have written only here stays. A `paceline join` holds a
+shared lock on its copy. A run with other files meanwhile gets a second copy, so that no code changes under a program.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from paceline.errors import SaveError, TimedOut
 from paceline.log import notice
 from paceline.posix import fcntl
 from paceline.protocol import messages as m
-from paceline.runtime.project import rules
+from paceline.runtime.project import host_environ, rules, shared_outputs
 from paceline.runtime.project.listing import open_inside
 from paceline.runtime.project.offer import has_contents
 
@@ -28,7 +29,7 @@ RECORD = ".paceline-files"
 """Lists the files that were written into the copy."""
 
 REPLACED = ".paceline-replaced"
-"""Holds the last version of each file that was changed on this machine, and then had to make room."""
+"""Holds the last version of each file that this machine has written, and the first has replaced or deleted."""
 
 UPDATE_S = 3600.0
 """How long to wait while another host that shares this disk updates the copy."""
@@ -39,8 +40,8 @@ Download = Callable[[Sequence[m.ProjectFile], Path], Path]
 """Fetches files into a scratch folder, and returns the folder below it that has them at their paths."""
 
 
-def update(parent: Path, name: str, digest: str, files: Sequence[m.ProjectFile], download: Download) -> Path:
-    """Return a folder in `parent` with these files. It stays locked until this process, or its `exec`, ends.
+def update(parent: Path, name: str, digest: str, offer: m.ProjectOffer, download: Download) -> Path:
+    """Return a folder in `parent` with the offered files. It stays locked until this process, or its `exec`, ends.
 
     Args:
         digest: Identifies the offer. A copy that has been updated to it is used as it is.
@@ -53,7 +54,7 @@ def update(parent: Path, name: str, digest: str, files: Sequence[m.ProjectFile],
             folder = parent / (name if number == 1 else f"{name}-{number}")
             lock = os.open(parent / f".{folder.name}.lock", os.O_RDWR | os.O_CREAT, 0o666)
             if _lock(lock, fcntl.LOCK_EX) and _is_available(folder) and _digest_of(folder) != digest:
-                _replace_files(folder, digest, files, download)
+                _replace_files(folder, digest, offer, download)
             _wait_for_shared_lock(lock, folder)
             if _is_available(folder) and _digest_of(folder) == digest:
                 os.set_inheritable(lock, True)
@@ -104,27 +105,31 @@ def _digest_of(folder: Path) -> str:
     return ""
 
 
-def _replace_files(folder: Path, digest: str, files: Sequence[m.ProjectFile], download: Download) -> None:
-    missing = [file for file in files if not is_intact(folder, file.path, file)]
-    offered = {file.path for file in files}
+def _replace_files(folder: Path, digest: str, offer: m.ProjectOffer, download: Download) -> None:
+    missing = [file for file in offer.files if not is_intact(folder, file.path, file)]
+    offered = {file.path for file in offer.files}
+    deleted = shared_outputs.deleted_on_first_machine(folder, os.environ.get(host_environ.FIRST_MACHINE, ""))
     # Nothing in the copy changes until all files have arrived.
     with tempfile.TemporaryDirectory(prefix=f".{folder.name}-", dir=folder.parent) as scratch:
         arrived = download(missing, Path(scratch))
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(mode=0o700, exist_ok=True)
         (folder / RECORD).touch()
         (folder / rules.FETCHED_MARK).write_text("")
         outdated = {file.path for file in missing}
         for file in _recorded(folder):
             if (file.path in outdated or file.path not in offered) and is_intact(folder, file.path, file):
                 _remove(folder, file.path)
-        displaced = [path for file in missing if (path := _make_room(folder, file.path))]
+            elif file.path not in offered and os.path.lexists(folder / file.path):  # It was edited here.
+                deleted.append(file.path)
+        displaced = [path for each in deleted if (path := _make_room(folder, each))]
+        for path in displaced:
+            _remove_traces(folder, path)
+        displaced += [path for file in missing if (path := _make_room(folder, file.path))]
         for file in missing:
             (folder / file.path).parent.mkdir(parents=True, exist_ok=True)
             (arrived / file.path).rename(folder / file.path)
-    for file in files:
-        if file.is_executable:
-            make_executable(folder / file.path)
-    (folder / RECORD).write_bytes(msgspec.json.encode(files))
+    set_modes(folder, offer)
+    (folder / RECORD).write_bytes(msgspec.json.encode(offer.files))
     (folder / rules.FETCHED_MARK).write_text(digest)
     if displaced:
         notice(f"kept this machine's own version of {rules.shortened(displaced, 5)} in {folder / REPLACED}")
@@ -132,10 +137,16 @@ def _replace_files(folder: Path, digest: str, files: Sequence[m.ProjectFile], do
         notice(f"received {rules.count_and_size(missing)}")
 
 
-def make_executable(path: Path) -> None:
-    """Let those who may read a file execute it."""
-    mode = path.stat().st_mode
-    path.chmod(mode | (mode & 0o444) >> 2)
+def set_modes(folder: Path, offer: m.ProjectOffer) -> None:
+    """Give the offered files in `folder`, and their folders, the first machine's permissions.
+
+    Only its owner may enter the folder itself, because a private home folder may be what protects the original.
+    """
+    folder.chmod(0o700)
+    for file in offer.files:
+        (folder / file.path).chmod(file.mode & 0o777 | 0o400)
+    for path in {str(parent) for file in offer.files for parent in Path(file.path).parents[:-1]}:
+        (folder / path).chmod(offer.folder_modes.get(path, 0o755) & 0o777 | 0o700)
 
 
 def _recorded(folder: Path) -> list[m.ProjectFile]:
@@ -146,10 +157,15 @@ def _recorded(folder: Path) -> list[m.ProjectFile]:
 
 
 def _remove(folder: Path, path: str) -> None:
-    """Remove a file, and the folders that this leaves empty."""
     (folder / path).unlink()
+    _remove_traces(folder, path)
+
+
+def _remove_traces(folder: Path, path: str) -> None:
+    """Remove a deleted file's bytecode, and the folders that are then empty. Python would import them as packages."""
     with contextlib.suppress(OSError):
         for parent in Path(path).parents[:-1]:
+            shutil.rmtree(folder / parent / "__pycache__", ignore_errors=True)
             (folder / parent).rmdir()
 
 
@@ -159,7 +175,17 @@ def _make_room(folder: Path, path: str) -> str:
         is_folder = (folder / each).is_dir() and not (folder / each).is_symlink()
         if os.path.lexists(folder / each) and (str(each) == path or not is_folder):
             kept = folder / REPLACED / each
-            kept.parent.mkdir(parents=True, exist_ok=True)
+            _clear_for(kept, folder / REPLACED)
             (folder / each).replace(kept)
             return str(each)
     return ""
+
+
+def _clear_for(kept: Path, replaced: Path) -> None:
+    """Create the folders of `kept` in `replaced`, and drop the older version that is in its way."""
+    for each in reversed([kept, *(parent for parent in kept.parents if parent.is_relative_to(replaced))]):
+        if each.is_symlink() or each.is_file():
+            each.unlink()
+    if kept.is_dir():
+        shutil.rmtree(kept)
+    kept.parent.mkdir(parents=True, exist_ok=True)

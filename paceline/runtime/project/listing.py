@@ -17,8 +17,7 @@ import msgspec
 from paceline.costs.units import Bytes
 from paceline.errors import JobError
 from paceline.protocol import messages as m
-from paceline.runtime.project import rules
-from paceline.runtime.project.gitignore import IgnoreRules
+from paceline.runtime.project import gitignore, rules
 from paceline.runtime.project.rules import Reason
 
 READ_BYTES = 4 << 20
@@ -33,12 +32,14 @@ class Listing(msgspec.Struct, frozen=True):
     Attributes:
         links: For each file that is reached through a link, the offered file of which it is a copy.
         withheld: The paths that stay home, by the text of their `Reason`. A folder ends with a slash.
+        folder_modes: The permission bits of the folders that hold the files.
     """
 
     root: str
     files: list[m.ProjectFile]
     links: dict[str, str]
     withheld: dict[str, list[str]]
+    folder_modes: dict[str, int] = {}
 
 
 def list_project(root: Path, runs: Path, earlier: Collection[str] | None = None) -> Listing:
@@ -82,7 +83,7 @@ class _Lister:
         self._withheld: dict[Reason, list[str]] = {reason: [] for reason in Reason}
 
     def run(self) -> Listing:
-        self._walk(self._root, IgnoreRules.above(self._root))
+        self._walk(self._root, gitignore.rules_above(self._root))
         files = {path: file for path in self._sizes if (file := self._hash(path))}
         links = self._expand_links(files)
         files |= {path: msgspec.structs.replace(files[source], path=path) for path, source in links.items()}
@@ -91,26 +92,30 @@ class _Lister:
             for reason, paths in self._withheld.items()
             if paths
         }
-        return Listing(str(self._root), [files[path] for path in sorted(files)], links, withheld)
+        folders = sorted({str(folder) for path in files for folder in PurePosixPath(path).parents[:-1]})
+        modes = {folder: (self._root / folder).stat().st_mode & 0o777 for folder in folders}
+        return Listing(str(self._root), [files[path] for path in sorted(files)], links, withheld, modes)
 
-    def _walk(self, folder: Path, inherited: IgnoreRules) -> None:
-        ignored = inherited.inside(folder)
-        for entry in sorted(folder.iterdir()):
+    def _walk(self, folder: Path, inherited: gitignore.IgnoreRules) -> None:
+        own_rules = inherited.inside(folder)
+        entries = sorted(folder.iterdir())
+        ignored = own_rules.ignored(entries)
+        for entry in entries:
             path = str(entry.relative_to(self._root))
             try:
                 status = entry.lstat()
-                if reason := rules.path_problem(path) or self._reason(entry, path, status, ignored):
+                if reason := rules.path_problem(path) or self._reason(entry, path, status, entry in ignored):
                     self._withheld[reason].append(path + "/" * stat.S_ISDIR(status.st_mode))
                 elif stat.S_ISLNK(status.st_mode):
                     self._link_targets[path] = os.path.relpath(os.path.realpath(entry), self._root)
                 elif stat.S_ISDIR(status.st_mode):
-                    self._walk(entry, ignored)
+                    self._walk(entry, own_rules)
                 else:
                     self._count(path, status.st_size)
             except OSError:
                 self._withheld[Reason.SPECIAL].append(path)
 
-    def _reason(self, entry: Path, path: str, status: os.stat_result, ignored: IgnoreRules) -> Reason | None:
+    def _reason(self, entry: Path, path: str, status: os.stat_result, is_ignored: bool) -> Reason | None:
         is_folder, is_link = stat.S_ISDIR(status.st_mode), stat.S_ISLNK(status.st_mode)
         if is_link and not Path(os.path.realpath(entry)).is_relative_to(self._root):
             return Reason.OUTSIDE
@@ -120,7 +125,7 @@ class _Lister:
             return Reason.TOO_LARGE
         if self._is_generated(entry) if is_folder else _is_log(entry, status):
             return Reason.GENERATED
-        if ignored.ignores(entry, is_folder):
+        if is_ignored:
             return Reason.IGNORED
         return Reason.NEW if self._earlier and path not in self._earlier and entry.suffix != ".py" else None
 
@@ -151,11 +156,11 @@ class _Lister:
                         return None
                     nbytes, crc32, tail = nbytes + len(data), zlib.crc32(data, crc32), data[-rules.MAX_SECRET_BYTES :]
                     sha256.update(data)
-                is_executable = bool(os.fstat(file.fileno()).st_mode & stat.S_IXUSR)
+                mode = os.fstat(file.fileno()).st_mode & 0o777
         except OSError:
             self._withheld[Reason.SPECIAL].append(path)
             return None
-        return m.ProjectFile(path, nbytes, crc32, sha256.hexdigest(), is_executable)
+        return m.ProjectFile(path, nbytes, crc32, sha256.hexdigest(), mode)
 
     def _expand_links(self, offered: Collection[str]) -> dict[str, str]:
         """Turn each link into copies of offered files, so that it cannot reveal one that stays home."""

@@ -74,6 +74,18 @@ def publish(listing: Listing | None, job: Job, folder: Path, say: Callable[[str]
         say(f"The command names {shortened(needed, SHOWN_NAMES)}, which a fetched project will not provide.")
 
 
+def offered_paths(folder: Path) -> list[str]:
+    """Return the paths of the files that the run in `folder` offers."""
+    listing = _load(folder)
+    return [file.path for file in listing.files] if listing else []
+
+
+def withheld_files(folder: Path) -> dict[str, list[str]]:
+    """Return the paths that the run in `folder` does not offer, by reason. A folder ends with a slash."""
+    listing = _load(folder)
+    return listing.withheld if listing else {}
+
+
 def _load(folder: Path) -> Listing | None:
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=Listing)
@@ -127,6 +139,7 @@ class OfferedProject:
             _script_words(job, listing.root),
             tuple(_withheld_lines(listing)),
             run_id(folder),
+            listing.folder_modes,
         )
 
     def read(self, request: m.ReadFile) -> m.FileData | m.ProjectFileChanged:

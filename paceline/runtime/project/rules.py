@@ -37,7 +37,7 @@ class Reason(StrEnum):
     OUTSIDE = "leading outside the folder"
     TOO_LARGE = f"above {Bytes(MAX_FILE_BYTES)}"
     DOTFILE = "dotfiles"
-    IGNORED = "ignored by .gitignore"
+    IGNORED = "ignored by git"
     DEAD_LINK = "links to nothing that is offered"
     SPECIAL = "special or unreadable files"
     BAD_NAME = "unusable names"

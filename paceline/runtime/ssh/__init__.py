@@ -11,6 +11,7 @@ On the first machine, read in this order:
 - `login.py` starts `ssh`, and sends it the shell script of `find_python.py`.
 - `failures.py` turns what a failed login has printed into a cause and a fix.
 - `host_driver.py` serves one host for the life of the run, and dials it again.
+- `environment.py` chooses the variables that a host gets, and `questions.py` answers when its program reads one.
 
 Both ends share `messages.py`, and `tunnel.py`, which carries many connections over one session.
 

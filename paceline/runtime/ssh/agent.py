@@ -7,6 +7,7 @@ import math
 import select
 import signal
 import socket
+import threading
 import time
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from paceline.comm.transport.advertised_address import LOOPBACK
 from paceline.comm.transport.dialer import Dialer
 from paceline.errors import PacelineError
 from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.project import shared_outputs
 from paceline.runtime.ssh.join_process import JoinProcess
 from paceline.runtime.ssh.messages import Attach, End, Join, JoinState, Output
 from paceline.runtime.ssh.tunnel import CHUNK_BYTES, Dropped, Tunnel
@@ -30,6 +32,13 @@ DIRECT_S = 1.5
 RECHECK_S = 5.0
 """Without a session, the agent asks so often whether a run that it reaches directly still exists."""
 
+MIN_ANSWER_S = 60.0
+"""A question to the first machine waits for a new session for `reconnect_s`, but at least so long."""
+
+NOTE_OUTPUTS_S = 30.0
+"""So often, and at the end, the agent notes which of the program's files the first machine has too."""
+
+LAST_NOTE_S = 2.0
 VISIT_S = 2.0
 KEPT_OUTPUT_BYTES = 4 << 20
 """So much of the join's output is kept for a session that has missed it."""
@@ -51,6 +60,12 @@ class Agent:
         self._visits, _ = transport.bind(f"unix:{path}")
         # The port stays the same for all sessions, so the join's links only have to dial it again.
         self._listener, _ = transport.bind(f"tcp:{LOOPBACK}:0")
+        self._questions_path = path.with_name(f"q-{path.name}")
+        self._questions_path.unlink(missing_ok=True)  # A killed agent has left it.
+        self._questions, _ = transport.bind(f"unix:{self._questions_path}")
+        self._questions.setblocking(False)
+        self._noting: threading.Thread | None = None
+        self._note_at_s = time.monotonic() + NOTE_OUTPUTS_S
         self._visits.setblocking(False)
         self._listener.setblocking(False)
         self._direct = _reachable_endpoint(self._run)
@@ -75,7 +90,9 @@ class Agent:
                 signals.ignore(signal.SIGHUP, in_children=False)  # Some servers send it when a session drops.
                 while not self._is_ending:
                     self._poll()
+                self._note_outputs_at_end()
         finally:
+            self._questions_path.unlink(missing_ok=True)
             self._path.unlink(missing_ok=True)
             if self._join is not None:
                 self._join.end()
@@ -107,7 +124,7 @@ class Agent:
 
     def _serve(self, tunnel: Tunnel) -> None:
         self._report(tunnel)
-        for message in tunnel.poll([self._listener.fileno(), self._visits.fileno()]):
+        for message in tunnel.poll([self._listener.fileno(), self._questions.fileno(), self._visits.fileno()]):
             if isinstance(message, End):
                 self._is_ending = True
             elif isinstance(message, Join) and not self._state.is_running:
@@ -115,6 +132,10 @@ class Agent:
         # Without a session, connections wait in the listener's queue. A refusal would mean that the run has ended.
         with contextlib.suppress(OSError):
             tunnel.add(self._listener.accept()[0])
+        with contextlib.suppress(OSError):
+            tunnel.add(self._questions.accept()[0], is_question=True)
+        if time.monotonic() >= self._note_at_s and not self._is_noting:
+            self._start_noting_outputs(NOTE_OUTPUTS_S)
 
     def _on_visit(self, visitor: socket.socket) -> None:
         visitor.settimeout(VISIT_S)
@@ -166,7 +187,8 @@ class Agent:
         endpoints = [tunnel] if self._direct is None else [self._direct, tunnel]
         invited = Invitation(with_endpoints(self._run.address, endpoints), self._run.token)
         self._starts += 1
-        self._join = JoinProcess(self._attach, invited, self._folder)
+        first_machine = f"{min(max(self._attach.reconnect_s, MIN_ANSWER_S), 1e6)} {self._questions_path}"
+        self._join = JoinProcess(self._attach, invited, self._folder, first_machine)
 
     def _keep(self, output: bytes) -> None:
         self._output += output
@@ -185,6 +207,29 @@ class Agent:
         elif self._state != self._told:
             self._told = self._state
             tunnel.send(self._told)
+
+    # The program's files ----------------------------------------------------------------------------------------------
+
+    @property
+    def _is_noting(self) -> bool:
+        return self._noting is not None and self._noting.is_alive()
+
+    def _start_noting_outputs(self, wait_s: float) -> None:
+        """A thread does it, because its question passes through this agent."""
+        self._note_at_s = time.monotonic() + NOTE_OUTPUTS_S
+        if self._attach.fetches and self._join is not None and self._join.program_folder is not None:
+            arguments = (self._join.program_folder, f"{wait_s} {self._questions_path}")
+            self._noting = threading.Thread(target=shared_outputs.note, args=arguments, daemon=True)
+            self._noting.start()
+
+    def _note_outputs_at_end(self) -> None:
+        if self._tunnel is None:
+            return
+        self._start_noting_outputs(LAST_NOTE_S)
+        deadline_s = time.monotonic() + LAST_NOTE_S
+        with contextlib.suppress(Dropped):
+            while self._is_noting and time.monotonic() < deadline_s:
+                self._serve(self._tunnel)
 
 
 def _reachable_endpoint(run: Invitation) -> Endpoint | None:

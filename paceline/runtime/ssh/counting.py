@@ -22,7 +22,7 @@ def with_hosts(job: Job, named: Set[str], is_for_workers: bool, devices: int, is
     Raises:
         JobError: A setting has no effect, or contradicts the number of hosts.
     """
-    unused = sorted(named & {"remote_python", "remote_folder"})
+    unused = sorted(named & {"remote_python", "remote_folder", "env"})
     if unused and not (job.hosts or is_stored):
         raise JobError(f"{unused[0]} = {getattr(job, unused[0])!r} without hosts", "add --hosts, or leave it out")
     if not job.hosts and not (is_stored and "hosts" in named):

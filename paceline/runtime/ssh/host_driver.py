@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -22,7 +23,8 @@ from paceline.errors import AddressError, Interrupted, PacelineError, StopReques
 from paceline.log import PREFIX
 from paceline.protocol.lifecycle.joined_devices import MAX_RESTARTS, RESTART_WINDOW_S
 from paceline.runtime.project.rules import printable
-from paceline.runtime.ssh import failures
+from paceline.runtime.ssh import failures, questions
+from paceline.runtime.ssh.environment import SharedEnvironment
 from paceline.runtime.ssh.login import LOGIN_S, Login
 from paceline.runtime.ssh.messages import Attach, End, Join, JoinState, Output
 from paceline.runtime.ssh.tunnel import Dropped, Tunnel
@@ -68,6 +70,7 @@ class HostDriver:
         self,
         host: SshHost,
         attach: Attach,
+        environment: SharedEnvironment,
         log_in: Callable[[threading.Event], Login],
         connect: Callable[[], socket.socket],
         log: Path,
@@ -77,6 +80,7 @@ class HostDriver:
         self.error: PacelineError | None = None
         self._host = host
         self._attach = attach
+        self._environment = environment
         self._log_in = log_in
         self._connect = connect
         self._log = log
@@ -109,6 +113,10 @@ class HostDriver:
     def wait(self) -> None:
         self._thread.join(max(0.0, self._end_at_s - time.monotonic()) + 2 * END_S)
 
+    def advice(self) -> str:
+        """Return the fix for this host's failure if it may lack a variable, and otherwise ""."""
+        return self._environment.advice("\n".join(list(self._lines)))
+
     # Sessions ---------------------------------------------------------------------------------------------------------
 
     def _run(self, first: Login) -> None:
@@ -134,7 +142,9 @@ class HostDriver:
         login.send(msgspec.json.encode(attach) + b"\n")
         descriptor = login.sock.fileno()
         # A new agent first tries the direct link, and may have to wait for an earlier one to end.
-        with contextlib.closing(Tunnel(os.dup(descriptor), os.dup(descriptor), LOGIN_S, self._connect)) as tunnel:
+        connect_question = functools.partial(questions.connect, self._environment)
+        tunnel = Tunnel(os.dup(descriptor), os.dup(descriptor), LOGIN_S, self._connect, connect_question)
+        with contextlib.closing(tunnel):
             while not self._is_done:
                 for message in tunnel.poll():
                     tunnel.silence_s = attach.silence_s
@@ -206,6 +216,8 @@ class HostDriver:
         has_left = exit_code < 0 or exit_code in ORDERLY_CODES
         if not has_left:
             self._show_traceback()
+        if not has_left and self.has_trained and self.is_wanted and (advice := self.advice()):
+            logger.warning("%s has failed; %s", self._host.text, advice)
         if self.has_trained or (self._has_joined and has_left):
             self._restart_after(error)
         else:

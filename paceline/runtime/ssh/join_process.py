@@ -13,7 +13,9 @@ import psutil
 
 from paceline.runtime.cluster import invitation
 from paceline.runtime.launch import detach
+from paceline.runtime.project import host_environ
 from paceline.runtime.project.rules import OVER_SSH
+from paceline.runtime.ssh import environment
 from paceline.runtime.ssh.messages import Attach
 
 READ_BYTES = 1 << 20
@@ -27,13 +29,18 @@ TERMINATE_S = 2.0
 class JoinProcess:
     """Starts the join. Call `poll` regularly, and finally `end`.
 
+    Args:
+        first_machine: The value of `host_environ.FIRST_MACHINE`.
+
     Attributes:
         has_joined: Whether its program has reached paceline.
+        program_folder: The working directory of the join once it has, which is the copy of the project.
         exit_code: Is set once `poll` has returned all of its output.
     """
 
-    def __init__(self, attach: Attach, invited: invitation.Invitation, folder: Path) -> None:
+    def __init__(self, attach: Attach, invited: invitation.Invitation, folder: Path, first_machine: str) -> None:
         self.has_joined = False
+        self.program_folder: Path | None = None
         self.exit_code: int | None = None
         self._descendants: set[psutil.Process] = set()
         self._polled_s = 0.0
@@ -42,12 +49,14 @@ class JoinProcess:
         self._output, output_writer = os.pipe()
         os.set_blocking(self._ready, False)
         os.set_blocking(self._output, False)
+        inherited = environment.on_host(attach.variables, os.environ)
         variables = {
+            host_environ.FIRST_MACHINE: first_machine,
             invitation.VARIABLE: str(invited),
             detach.READY: str(ready_writer),
             OVER_SSH: "1",
             # The command may be a shell script that calls `python`.
-            "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
+            "PATH": os.pathsep.join([os.path.dirname(sys.executable), inherited.get("PATH", os.defpath)]),
             "PWD": str(folder),
             "PYTHONUNBUFFERED": "1",
         }
@@ -56,7 +65,7 @@ class JoinProcess:
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "paceline.cli", "join", *flags, "--", *attach.command],
             cwd=folder,
-            env=os.environ | variables,
+            env=inherited | variables,
             stdin=subprocess.PIPE,  # The join ends when this closes, so it cannot outlive a killed agent.
             stdout=output_writer,
             stderr=output_writer,
@@ -75,6 +84,9 @@ class JoinProcess:
         exit_code = self._process.poll()
         output = _read(self._output)
         self.has_joined = self.has_joined or bool(_read(self._ready))
+        if self.has_joined and self.program_folder is None:
+            with contextlib.suppress(psutil.Error):
+                self.program_folder = Path(psutil.Process(self._process.pid).cwd())
         # A program that has joined ends with its join. Until then, it would outlive a killed one.
         if not self.has_joined and exit_code is None and now_s - self._listed_s > LIST_S:
             self._listed_s = now_s

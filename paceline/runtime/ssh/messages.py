@@ -45,6 +45,29 @@ class Ready(msgspec.Struct, tag=True):
 Report = Found | NotFound | Failed | Ready
 
 
+class Variables(msgspec.Struct):
+    """What a host knows of the first machine's environment before the command starts.
+
+    Attributes:
+        named: The variables of `--env`.
+        settings: Those that a shell script or native code may read.
+        unread: The other settings, each as `host_environ.digests_of` its name.
+        secrets: The secrets that stay on the first machine, in the same form.
+        in_scripts: The names that a shell script may read, and that are unset on the first machine.
+        python_path: The project's folders that are on PYTHONPATH.
+    """
+
+    named: dict[str, bytes] = {}
+    settings: dict[str, bytes] = {}
+    unread: list[list[str]] = []
+    secrets: list[list[str]] = []
+    in_scripts: list[str] = []
+    python_path: list[str] = []
+
+    def __repr__(self) -> str:
+        return "Variables(...)"
+
+
 class Attach(msgspec.Struct):
     """Starts the agent, or gives the running one a new session.
 
@@ -65,6 +88,7 @@ class Attach(msgspec.Struct):
     fetches: bool
     reconnect_s: float
     silence_s: float
+    variables: Variables
     output_bytes: int = 0
 
 

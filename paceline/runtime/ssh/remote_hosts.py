@@ -21,8 +21,11 @@ from paceline.config.hosts import SshHost
 from paceline.errors import AuthError, PacelineError
 from paceline.job import Job
 from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.project import offer
 from paceline.runtime.project.rules import printable
+from paceline.runtime.project.shell_words import names_in_scripts
 from paceline.runtime.ssh import find_python
+from paceline.runtime.ssh.environment import SharedEnvironment, check_named
 from paceline.runtime.ssh.host_driver import HostDriver
 from paceline.runtime.ssh.login import Login
 from paceline.runtime.ssh.messages import Attach, Ready
@@ -66,9 +69,11 @@ class RemoteHosts:
         self._logins: dict[SshHost, Login] = {}
         """The first logins, until their drivers take them over."""
         self._ready: dict[SshHost, Ready] = {}
-        self._drivers: list[HostDriver] = []
+        self._drivers: dict[SshHost, HostDriver] = {}
 
     def __enter__(self) -> RemoteHosts:
+        if self._hosts:
+            check_named(self._job.env)
         try:
             self._log_in_to_all()
         except BaseException:
@@ -76,8 +81,13 @@ class RemoteHosts:
             raise
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        self.close(FINISH_S if kind is None else STOP_S)
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        drivers = dict(self._drivers)
+        self.close(FINISH_S if error is None else STOP_S)
+        if isinstance(error, PacelineError):
+            blamed = (each for host, each in drivers.items() if self._is_named_in(error.what, host))
+            if advice := next(filter(None, map(HostDriver.advice, blamed)), ""):
+                error.fix = f"{advice}. Otherwise, {error.fix}" if error.fix else advice
 
     def start(self, folder: Path, own: Invitation, advertised: Invitation) -> None:
         """Start `paceline join` on each host.
@@ -89,7 +99,9 @@ class RemoteHosts:
         """
         job = self._job
         launch = secrets.token_hex(4)
+        in_scripts = names_in_scripts(job.command, offer.offered_paths(folder)) if self._logins else set()
         for host in list(self._logins):
+            environment = SharedEnvironment(job.env, in_scripts)
             attach = Attach(
                 place=hashlib.sha256(f"{run_id(folder)} {host.text}".encode()).hexdigest()[:16],
                 launch=launch,
@@ -98,31 +110,37 @@ class RemoteHosts:
                 fetches=job.offer_project,
                 reconnect_s=min(job.reconnect_s, sys.float_info.max),  # JSON has no infinity.
                 silence_s=min(max(job.lease_s, MIN_SILENCE_S), sys.float_info.max),
+                variables=environment.at_start(),
             )
             name = re.sub(r"[^\w.@-]+", "-", host.text).strip("-")
             log_in = functools.partial(self._log_in_again, host)
             connect = functools.partial(_connect, own.address)
-            driver = HostDriver(host, attach, log_in, connect, folder / "log" / f"host-{name}.log")
+            driver = HostDriver(host, attach, environment, log_in, connect, folder / "log" / f"host-{name}.log")
             driver.start(self._logins.pop(host))
-            self._drivers.append(driver)
+            self._drivers[host] = driver
 
     def poll(self, is_open: bool, has_trained: bool) -> PacelineError | None:
         """Tell the hosts whether the run still takes machines. Return the error of one whose first start has failed."""
-        for driver in self._drivers:
+        for driver in self._drivers.values():
             driver.is_wanted = is_open
             driver.has_trained = driver.has_trained or has_trained
-        errors = (driver.error for driver in self._drivers if driver.error is not None)
+        errors = (driver.error for driver in self._drivers.values() if driver.error is not None)
         return next(errors, None) if is_open else None
 
     def close(self, grace_s: float = 0.0) -> None:
         """End all remote processes. Programs that have joined get `grace_s` to end by themselves."""
         while self._logins:
             self._logins.popitem()[1].close()
-        for driver in self._drivers:
+        for driver in self._drivers.values():
             driver.finish(grace_s)
-        while self._drivers:
-            self._drivers[-1].wait()
-            self._drivers.pop()
+        for host in list(self._drivers):
+            self._drivers[host].wait()
+            del self._drivers[host]
+
+    def _is_named_in(self, text: str, host: SshHost) -> bool:
+        """The run's own messages call a host by its host name, and those about ssh as the user has typed it."""
+        names = (host.text, self._ready[host].name)
+        return any(re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w-])", text) for name in names)
 
     def _log_in_to_all(self) -> None:
         """Log in to all hosts at once without prompts, and then one by one to those that need the user."""

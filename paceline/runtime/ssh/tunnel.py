@@ -38,6 +38,9 @@ MAX_STREAMS = 512
 
 HEARTBEAT_S = 1.0
 
+QUESTION = b"?"
+"""The payload of `OPEN` for a stream that does not lead to the run."""
+
 _CONTROL = msgspec.msgpack.Decoder(Control)
 
 
@@ -78,19 +81,26 @@ class Tunnel:
         writer: The descriptor for this end's frames, which it owns too.
         silence_s: The session counts as dropped once nothing has arrived for so long.
         connect: Opens the connection for a stream that the other end has added. It may raise OSError.
+        connect_question: The same, for a stream that carries a question to the first machine itself.
 
     Attributes:
         heard_s: When something arrived last.
     """
 
     def __init__(
-        self, reader: int, writer: int, silence_s: float, connect: Callable[[], socket.socket] | None = None
+        self,
+        reader: int,
+        writer: int,
+        silence_s: float,
+        connect: Callable[[], socket.socket] | None = None,
+        connect_question: Callable[[], socket.socket] | None = None,
     ) -> None:
         self.heard_s = time.monotonic()
         self.silence_s = silence_s
         self._reader = reader
         self._writer = writer
         self._connect = connect
+        self._connect_question = connect_question
         self._streams: dict[int, _Stream] = {}
         self._numbers = itertools.count(1)
         self._incoming = bytearray()
@@ -100,14 +110,14 @@ class Tunnel:
         os.set_blocking(reader, False)
         os.set_blocking(writer, False)
 
-    def add(self, sock: socket.socket) -> None:
+    def add(self, sock: socket.socket, is_question: bool = False) -> None:
         """Carry a new connection to the other end. The tunnel then owns the socket."""
         if len(self._streams) >= MAX_STREAMS:
             sock.close()
             return
         number = next(self._numbers)
         self._streams[number] = _Stream(sock)
-        self._queue(Kind.OPEN, number)
+        self._queue(Kind.OPEN, number, QUESTION if is_question else b"")
 
     def send(self, message: Control) -> None:
         self._queue(Kind.CONTROL, 0, msgspec.msgpack.encode(message))
@@ -222,7 +232,7 @@ class Tunnel:
         stream = self._streams.get(number)
         if stream is None:
             if kind == Kind.OPEN:
-                self._open(number)
+                self._open(number, self._connect_question if payload == QUESTION else self._connect)
         elif kind == Kind.DATA:
             stream.unwritten += payload
             if len(stream.unwritten) > WINDOW_BYTES:
@@ -232,10 +242,10 @@ class Tunnel:
         elif kind == Kind.END:
             stream.has_received_end = True
 
-    def _open(self, number: int) -> None:
-        if self._connect is not None and len(self._streams) < MAX_STREAMS:
+    def _open(self, number: int, connect: Callable[[], socket.socket] | None) -> None:
+        if connect is not None and len(self._streams) < MAX_STREAMS:
             with contextlib.suppress(OSError):
-                self._streams[number] = _Stream(self._connect())
+                self._streams[number] = _Stream(connect())
         if number not in self._streams:
             self._queue(Kind.END, number)
 

@@ -122,6 +122,25 @@ def test_a_repository_has_its_own_and_the_users_rules_but_not_its_parents():
     assert offered() == {"a"}
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="git makes the repository")
+@pytest.mark.parametrize("place", ["tree", "main/ignored"])
+def test_every_rule_of_git_counts_in_a_second_working_tree_and_in_an_ignored_folder(place, monkeypatch):
+    write("users-rules", text="a")
+    write(
+        "gitconfig", text=f"[core]\nexcludesFile = {os.getcwd()}/users-rules\n[user]\nname = n\nemail = n@example.org"
+    )
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.path.abspath("gitconfig"))
+    for words in ("init main", "-C main commit --allow-empty -m Start", "-C main worktree add ../tree"):
+        subprocess.run(["git", *words.split()], check=True, capture_output=True, timeout=60)
+    write("main/.git/info/exclude", text="b\nignored/")
+    write(*(f"{place}/{name}" for name in ("a", "b", ":c", "inner/b", "inner/d", "inner/e")))
+    monkeypatch.chdir(place)
+    if place == "tree":
+        subprocess.run(["git", "init", "-q", "inner"], check=True, timeout=60)
+    write("inner/.git/info/exclude" if place == "tree" else "inner/.gitignore", text="d")
+    assert offered() == {":c", "inner/e"}
+
+
 def test_long_lists_are_shortened_and_a_missing_argument_is_named():
     write(".env", *(f".a{index}" for index in range(50)))
     _, staying, missing = publish(Job(command=["fit", "--config=.a7"], offer_project=True, listen=JOB.listen))

@@ -23,6 +23,9 @@ RANK = "rank"
 STANDBY = "standby"
 """As in `standby.py`."""
 
+UNREAD = "PACELINE_UNREAD"
+"""As in `project/host_environ.py`."""
+
 LARGE_IMPORTS = (
     "accelerate", "datasets", "diffusers", "lightning", "peft", "pytorch_lightning", "sentence_transformers",
     "torch._dynamo", "transformers", "transformers.modeling_utils", "paceline.integrations.huggingface",
@@ -149,6 +152,15 @@ def _start_check(watcher: ImportWatcher) -> bool:
     return bool(program_side.start(watcher.after_import))
 
 
+def _fetch_settings_when_read() -> None:
+    """On a host of `--hosts`, install `project/host_environ.py`. This Python may have no paceline to import it from."""
+    path = os.path.join(os.path.dirname(__file__), os.pardir, os.pardir, "project", "host_environ.py")
+    spec: Any = importlib.util.spec_from_file_location("paceline_host_environ", path)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    module.install()
+
+
 def _import_hidden_sitecustomize() -> None:
     """Run the environment's own module of this name, if it has one."""
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
@@ -162,6 +174,8 @@ def _import_hidden_sitecustomize() -> None:
 
 if os.path.isdir(os.environ.get(FOLDER, "")):
     _start(os.environ[FOLDER])
+    if os.environ.get(UNREAD):
+        _fetch_settings_when_read()
     _import_hidden_sitecustomize()
     if os.path.exists(os.path.join(os.environ[FOLDER], STANDBY)):
         importlib.import_module("paceline.runtime.program.standby").import_and_wait(os.environ[FOLDER])
