@@ -257,6 +257,9 @@ class Job:
     env: list[str] = field(default_factory=list)
     """The names of secret environment variables that the `hosts` get, as in "HF_TOKEN,WANDB_API_KEY". Their values are
     never stored. The program's other variables reach the hosts without it."""
+    accept_changes: bool = False
+    """Resume although the code, a file or variable that it reads, its arguments or its data have changed since the run
+    was saved. This holds for one resume."""
 
     def __post_init__(self) -> None:
         fields = vars(self)  # The dataclass is frozen.
@@ -550,6 +553,8 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
         beside = os.path.join(os.path.dirname(os.path.abspath(path)), script)
         table["script"] = (beside if os.path.exists(beside) else script) + colon + function
     is_stored = os.path.basename(path) == "job.toml" and Path(path).with_name("environment.json").exists()
+    if is_stored:
+        table.pop("accept_changes", None)  # It was meant for the changes of that time.
     if is_stored and is_of_first_version(table):
         table.setdefault("stop_s", "1 day")
         if table.get("autotune") and table.get("assignment") == "auto":

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
+from paceline.errors import ACCEPT_FIX, JobError
 from paceline.job import Job, shown
 
 SHAPING_RESULTS = (
@@ -11,44 +13,85 @@ SHAPING_RESULTS = (
 )  # fmt: skip
 """The settings that change what is trained, and with which a checkpoint resumes all the same."""
 
+LENGTH = re.compile(r"(.*\.)?-*((num|n|max|total)[-_]?)?(train(ing)?[-_])?(epochs?|steps|iters|iterations)")
+"""The options that say how long to train. A larger number only continues the run."""
 
-def dropped(saved: Job, now: Job) -> list[str]:
-    """Return the saved settings that the resumed run lacks, so that a default takes their place.
+RESUMING = re.compile(r"-*(resume|continue|accept[-_]changes)")
+"""A script that calls `launch` itself needs such options to resume at all."""
 
-    >>> dropped(Job(seed=3, args={"lr": 0.1, "epochs": 1}), Job(args={"epochs": 2}))
-    ['seed = 3', 'args.lr']
+POSITIONAL = ""
+
+
+def check(saved: Job, now: Job) -> None:
+    """Raise JobError if the run would continue with other settings than the user has asked for."""
+    if not now.accept_changes and (found := changes(saved, now)):
+        raise JobError(f"the run would resume {', '.join(found)}", f"give what it was saved with. {ACCEPT_FIX}")
+
+
+def changes(saved: Job, now: Job) -> list[str]:
+    """Return the saved settings that a default would replace, and the differences in the program's arguments.
+
+    A key that is given a new value is no finding, because naming it says that it is meant.
+
+    >>> changes(Job(seed=3, args={"lr": 0.1, "epochs": 1}), Job(args={"epochs": 2}))
+    ['without seed = 3', 'without args.lr']
     """
     default = Job()
     found = [
-        f"{key} = {shown(getattr(saved, key))}"
+        f"without {key} = {shown(getattr(saved, key))}"
         for key in SHAPING_RESULTS
         if getattr(saved, key) != getattr(now, key) == getattr(default, key)
     ]
-    found += [f"args.{name}" for name in saved.args if name not in now.args]
+    found += [f"without args.{name}" for name in saved.args if name not in now.args]
     if now.script or now.command:  # Otherwise each worker has a command line of its own.
-        found += _dropped_arguments([*saved.command[1:], *saved.argv], [*now.command[1:], *now.argv])
+        found += _changed_arguments(_words(saved), _words(now))
     return found
 
 
-def _dropped_arguments(saved: Sequence[str], now: Sequence[str]) -> Iterator[str]:
-    """Yield the names of missing options. Their values stay out of the log, because they may be secrets.
+def _words(job: Job) -> list[str]:
+    """Return the command line without the interpreter, which has several names."""
+    has_interpreter = bool(job.command) and job.command[0].rpartition("/")[2].startswith("python")
+    return [*job.command[has_interpreter:], *job.argv]
 
-    >>> list(_dropped_arguments(["--lr", "0.1", "--epochs=1", "model.width=8"], ["--epochs", "2"]))
-    ['the argument --lr', 'the argument model.width']
+
+def _changed_arguments(saved_words: Sequence[str], words: Sequence[str]) -> Iterator[str]:
+    """Describe the differences by the options' names. Their values stay out of the log, because they may be secrets.
+
+    >>> list(_changed_arguments(["--lr", "0.1", "--epochs=1", "model.width=8"], ["--epochs", "2", "--lr=1"]))
+    ['with another value of --lr', 'without the argument model.width']
     """
-    names = [name for name in _option_names(saved) if name not in _option_names(now)]
-    yield from (f"the argument {name}" for name in names)
-    if not names and len(_values(now)) < len(_values(saved)):
-        yield "a positional argument"
+    saved, now = _options(saved_words), _options(words)
+    for name in saved | now:
+        if saved.get(name) == now.get(name) or RESUMING.fullmatch(name):
+            continue
+        if name == POSITIONAL:
+            yield "with other positional arguments"
+        elif name not in now:
+            yield f"without the argument {name}"
+        elif name not in saved:
+            yield f"with the new argument {name}"
+        elif not (LENGTH.fullmatch(name) and _is_larger(now[name], saved[name])):
+            yield f"with another value of {name}"
 
 
-def _option_names(words: Sequence[str]) -> list[str]:
-    return [word.partition("=")[0] for word in words if _is_flag(word) or "=" in word]
+def _options(words: Sequence[str]) -> dict[str, list[str]]:
+    """Return the values of each option, which are the words up to the next one."""
+    options: dict[str, list[str]] = {}
+    current = POSITIONAL
+    for word in words:
+        name, equals, value = word.partition("=")
+        if equals:
+            options.setdefault(name, []).append(value)
+        elif word.startswith("-") and word.lstrip("-")[:1].isalpha():
+            current = word
+            options.setdefault(current, [])
+        else:
+            options.setdefault(current, []).append(word)
+    return options
 
 
-def _values(words: Sequence[str]) -> list[str]:
-    return [word for word in words if not _is_flag(word) or "=" in word]
-
-
-def _is_flag(word: str) -> bool:
-    return word.startswith("-") and word.lstrip("-")[:1].isalpha()
+def _is_larger(now: list[str], saved: list[str]) -> bool:
+    try:
+        return now[1:] == saved[1:] and float(now[0]) >= float(saved[0])
+    except (ValueError, IndexError):
+        return False

@@ -173,8 +173,6 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint | None
         what = 'the checkpoint holds the optimizer state of the local steps that preset = "auto" chose'
         raise JobError(what, 'resume with preset = "auto", or start a new run from the exported weights')
     _check_outer(before, job)
-    if dropped := resumed_settings.dropped(before, job):
-        notice(f"the run resumes without {', '.join(dropped)}, with which it was saved; give that again to keep it")
     resumed_runs.rewind(
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
@@ -205,7 +203,9 @@ def make_or_reopen(job: Job, resume: Path | None, is_served: bool = False) -> It
             yield folder, ""
             return
         with resume_undo.undone_on_failure(folder):
+            saved = Run(folder).job
             checkpoint = reopen(folder, job, is_served)
+            resumed_settings.check(saved, job)
             yield folder, "" if checkpoint is None else str(checkpoint.folder)
 
 

@@ -1,4 +1,4 @@
-"""A resumed run keeps its saved arguments and settings, or says which of them it has lost."""
+"""A resumed run keeps its saved arguments and settings, or stops with those that differ."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import torch
 import paceline
 from paceline import cli
 from paceline.artifacts import resumed_settings
+from paceline.errors import JobError
 from paceline.job import Job
 
 SCRIPT = f"{__file__}:train"
 SETTINGS = {"workers": 1, "threads": 1, "save_every": 2, "name": "run", "progress": False}
-LOST = "the run resumes without"
 
 
 def train(worker):
@@ -44,7 +44,7 @@ def weight():
 
 
 @pytest.mark.parametrize("route", ["path", "function", "debug", "command"])
-def test_given_arguments_survive_a_resume(route, capfd):
+def test_given_arguments_survive_a_resume(route):
     paceline.launch(train if route == "function" else SCRIPT, argv=["--lr", "0.25"], **SETTINGS)
     Path("longer").touch()
     sys.argv.append("--continue")
@@ -53,28 +53,39 @@ def test_given_arguments_survive_a_resume(route, capfd):
     else:
         paceline.launch(train if route == "function" else SCRIPT, resume="runs/run", debug=route == "debug")
     assert weight() == -2
-    assert LOST not in capfd.readouterr().err
 
 
-def test_a_function_that_took_the_command_line_takes_the_current_one(capfd):
+def test_a_function_that_took_the_command_line_takes_the_current_one():
     sys.argv += ["--lr", "0.25"]
     paceline.launch(train, **SETTINGS)
     Path("longer").touch()
     del sys.argv[1:]
-    assert paceline.launch(train, resume="runs/run").job.argv == []
-    assert f"{LOST} the argument --lr," in capfd.readouterr().err
+    with pytest.raises(JobError, match="would resume without the argument --lr"):
+        paceline.launch(train, resume="runs/run")
+    assert weight() == -1
+    assert paceline.launch(train, resume="runs/run", accept_changes=True).job.argv == []
+    assert not paceline.Run("runs/run").job.accept_changes, "the next resume must ask again"
 
 
 @pytest.mark.parametrize(
-    ("saved", "now", "dropped"),
+    ("saved", "now", "found"),
     [
         ({"argv": ["--epochs", "2"]}, {"argv": ["--epochs=4", "--resume"]}, []),
-        ({"argv": ["--token", "secret", "-v"]}, {}, ["the argument --token", "the argument -v"]),
-        ({"argv": ["data.csv"]}, {}, ["a positional argument"]),
-        ({"command": ["python", "a.py", "lr=1"]}, {"command": ["python3", "a.py"]}, ["the argument lr"]),
-        ({"args": {"lr": 1, "epochs": 1}}, {"args": {"epochs": 2}}, ["args.lr"]),
-        ({"precision": "bf16", "seed": 1, "workers": 4}, {"seed": 2}, ["precision = bf16"]),
+        (
+            {"argv": ["--warmup_steps", "2"]},
+            {"argv": ["--warmup_steps", "4"]},
+            ["with another value of --warmup_steps"],
+        ),
+        ({"argv": ["--token", "secret", "-v"]}, {}, ["without the argument --token", "without the argument -v"]),
+        (
+            {"argv": ["data.csv"]},
+            {"argv": ["b.csv", "-v"]},
+            ["with other positional arguments", "with the new argument -v"],
+        ),
+        ({"command": ["python", "a.py", "lr=1"]}, {"command": ["python3", "a.py"]}, ["without the argument lr"]),
+        ({"args": {"lr": 1, "epochs": 1}}, {"args": {"epochs": 2}}, ["without args.lr"]),
+        ({"precision": "bf16", "seed": 1, "workers": 4}, {"seed": 2}, ["without precision = bf16"]),
     ],
 )
-def test_what_falls_back_to_its_default_is_named(saved, now, dropped):
-    assert resumed_settings.dropped(Job(SCRIPT, **saved), Job(SCRIPT, **now)) == dropped
+def test_lost_settings_and_changed_arguments_are_named(saved, now, found):
+    assert resumed_settings.changes(Job(SCRIPT, **saved), Job(SCRIPT, **now)) == found
