@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import inspect
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -20,8 +21,18 @@ from paceline.parallel import waiting_blocks
 QUANTIZED_BYTES = {"Params4bit": 0.5625, "Int8Params": 1.0}
 """What an element takes once bitsandbytes has quantized it, with its share of the scales."""
 
-_redirected: contextvars.ContextVar[list[torch.device]] = contextvars.ContextVar("redirected")
+_redirected: contextvars.ContextVar[list[torch.device] | None] = contextvars.ContextVar("redirected")
 """Gets the device that the current `from_pretrained` has asked for, if it loads on the host instead."""
+
+SPREADING_MAPS = ("auto", "balanced", "balanced_low_0")
+"""These values of `device_map` divide even a small model among all visible GPUs."""
+
+_spread = weakref.WeakSet[nn.Module]()
+
+
+def would_fill_all_gpus(model: nn.Module) -> bool:
+    """Return whether the model, or one inside it, was loaded with one of the `SPREADING_MAPS`."""
+    return any(each in _spread for each in model.modules())
 
 
 @functools.cache
@@ -36,16 +47,16 @@ def load_large_models_on_host(modeling_utils: Any) -> None:
 def _placing(load: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(load)
     def from_pretrained(*args: Any, **kwargs: Any) -> Any:
-        if not waiting_blocks.is_split_expected():
-            return load(*args, **kwargs)
         devices: list[torch.device] = []
-        before = _redirected.set(devices)
+        before = _redirected.set(devices if waiting_blocks.is_split_expected() else None)
         try:
             result = load(*args, **kwargs)
         finally:
             _redirected.reset(before)
+        model: nn.Module = result[0] if isinstance(result, tuple) else result
+        if kwargs.get("device_map") in SPREADING_MAPS:
+            _spread.add(model)
         if devices:
-            model: nn.Module = result[0] if isinstance(result, tuple) else result
             vars(model).pop("hf_device_map", None)  # accelerate would refuse to train a model that it finds offloaded.
             waiting_blocks.hold_back(model, devices[0])
             nn.Module.to(model, devices[0])  # The model's own `to` may refuse quantized weights.

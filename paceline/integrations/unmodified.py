@@ -6,10 +6,14 @@ integrations are imported only when a constructor is called, because most proces
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib
 from collections.abc import Callable
 from typing import Any
+
+from paceline.integrations import guards
+from paceline.runtime.program import host_gpus
 
 
 def _patch_class(base: Any, chooser: str) -> None:
@@ -44,7 +48,38 @@ def _patch_loading(module: Any) -> None:
     load_large_models_on_host(module)
 
 
+def _further_machine() -> Any:
+    """Return this copy's assignment if it is not the first machine of a run's only worker, and otherwise None."""
+    from paceline.runtime.program.channel import Channel
+
+    channel = Channel.of_this_process()
+    return channel.assignment if channel is not None and channel.assignment.is_further_machine else None
+
+
+# A program may use a guard before it builds its trainer, so these are closed from the start, and for good.
+
+
+def _close_state_guards(module: Any) -> None:
+    if (assignment := _further_machine()) is not None:
+        guards.close_in_state(module.PartialState, not assignment.index, contextlib.ExitStack())
+
+
+def _patch_arguments(module: Any) -> None:
+    host_gpus.mark_default_count(module.TrainingArguments)
+    if _further_machine() is not None:
+        guards.close(module.TrainingArguments, "should_save", contextlib.ExitStack())
+
+
+def _close_rank_zero_only(module: Any) -> None:
+    if _further_machine() is not None:
+        module.rank_zero_only.rank = 1
+
+
 PATCHES: dict[str, Callable[[Any], None]] = {
+    "os": host_gpus.follow_programs_choice,
+    "accelerate.state": _close_state_guards,
+    "transformers.training_args": _patch_arguments,
+    "lightning_utilities.core.rank_zero": _close_rank_zero_only,
     "transformers.modeling_utils": _patch_loading,
     "transformers.trainer": lambda module: _patch_class(module.Trainer, "trainer_class"),
     "accelerate.accelerator": lambda module: _patch_class(module.Accelerator, "accelerator_class"),

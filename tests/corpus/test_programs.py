@@ -61,7 +61,7 @@ class Project:
 @pytest.mark.parametrize(
     ("program", "settings"),
     [
-        ("denoiser", "--pipeline 2 --main-process first"),
+        ("denoiser", "--pipeline 2"),
         ("classifier", "--pipeline 2"),
         ("autoencoder", "--turns 1,1"),
     ],
@@ -77,8 +77,7 @@ def test_a_program_runs_to_its_last_line(tmp_path, program, settings):
 def test_an_average_survives_ctrl_c(tmp_path):
     project = Project(tmp_path, "denoiser")
     project.run_plainly()
-    said = project.run("--machines 2 --shares 1,1", stop_at="out/preview-3.result", STEP_S="1")
-    assert said.count("--main-process first") == 1
+    project.run("--machines 2 --shares 1,1", stop_at="out/preview-3.result", STEP_S="1")
     project.run("--resume runs/r")
     # Training goes on while the checkpoint is written, and the resumed run repeats and logs those steps.
     journal = project.first / "journal"
@@ -91,7 +90,7 @@ def test_a_program_finds_its_latest_checkpoint_on_the_first_disk(tmp_path):
     project.run_plainly(EPOCHS="2")
     shutil.copytree(project.plain, project.first, dirs_exist_ok=True)
     project.run_plainly(LATEST="1")
-    project.run("--machines 2 --shares 1,1 --main-process first", LATEST="1")
+    project.run("--machines 2 --shares 1,1", LATEST="1")
     project.assert_same_results()
 
 

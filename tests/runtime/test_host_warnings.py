@@ -1,5 +1,7 @@
 """`paceline run` says when a program gets other GPUs or another Python than it would without it."""
 
+import os
+import subprocess
 import sys
 
 import pytest
@@ -27,12 +29,28 @@ def test_gpus_are_counted(monkeypatch, tmp_path, visible, count):
     assert host_gpus.count_visible() == count
 
 
-def test_a_smaller_batch_than_plain_trainers(monkeypatch, warnings):
-    monkeypatch.setenv(host_gpus.PLAIN_COUNT, "2")
-    host_gpus.warn_of_smaller_batch(8, replicas=2)
+@pytest.mark.parametrize(
+    ("line", "is_preset", "count"),
+    [
+        ("", "0", 4),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = '0'", "1", 1),
+        ("os.environ.setdefault('CUDA_VISIBLE_DEVICES', '0,1')", "0", 2),
+        ("os.environ.setdefault('CUDA_VISIBLE_DEVICES', '0,1')", "1", 4),
+        ("os.environ['LOCAL_RANK'] = '0'", "0", 1),
+    ],
+)
+def test_a_program_may_select_its_gpus_itself(line, is_preset, count):
+    variables = {host_gpus.VISIBLE: "0", host_gpus.PLAIN_COUNT: "4", host_gpus.IS_PRESET: is_preset}
+    start = "import os\nfrom paceline.runtime.program import host_gpus\nhost_gpus.follow_programs_choice(os)"
+    program = f"{start}\n{line}\nprint(host_gpus.plain_count())"
+    assert int(subprocess.check_output([sys.executable, "-c", program], env=os.environ | variables)) == count
+
+
+def test_workers_with_a_smaller_batch_than_plain_trainers(warnings):
+    host_gpus.warn_of_smaller_batch(8, count=2, workers=2)
     assert not warnings
-    host_gpus.warn_of_smaller_batch(8, replicas=1)
-    assert "batches of 16 rows, and this run's have 8" in warnings[0]
+    host_gpus.warn_of_smaller_batch(8, count=4, workers=2)
+    assert "batches of 32 rows, and this run's have 16" in warnings[0]
 
 
 def test_machines_on_one_gpu(warnings):

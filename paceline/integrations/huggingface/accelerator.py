@@ -220,13 +220,6 @@ class Accelerator(WorkerAccelerator):
         self._lockstep.end_training()
         super().end_training()
 
-    @property
-    def is_main_process(self) -> bool:
-        """Whether this process passes the guard. The job's `main_process` says on which machines it does."""
-        if hasattr(self, "_lockstep"):  # A copy in a loader's process has none.
-            main_process.mention_setting(self._lockstep)
-        return bool(super().is_main_process)
-
     def main_process_first(self) -> contextlib.AbstractContextManager[None]:
         """Run the block on worker 0 before the others."""
         return self._ordered(self.is_main_process)

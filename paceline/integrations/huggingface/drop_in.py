@@ -10,9 +10,10 @@ import os
 from typing import TYPE_CHECKING, Any
 
 import accelerate
+from transformers import TrainingArguments
 
 from paceline.integrations import workers
-from paceline.integrations.huggingface import accelerator
+from paceline.integrations.huggingface import accelerator, plain_batch
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.trainer import DistributedTrainer, distributed
 from paceline.runtime.program import host_gpus
@@ -29,6 +30,15 @@ _is_for_trainer = contextvars.ContextVar("is_for_trainer", default=False)
 class _DropInTrainer(Base):
     _lockstep: Lockstep
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        given = (*args, *kwargs.values())
+        seen_gpus = max((each.n_gpu for each in given if isinstance(each, TrainingArguments)), default=0)
+        is_loaded_by_name = isinstance(args[0] if args else kwargs.get("model"), str)
+        super().__init__(*args, **kwargs)
+        self._plain_gpus = plain_batch.count_gpus(self, seen_gpus, is_loaded_by_name)
+        if self._lockstep.world == 1:
+            plain_batch.multiply(self, self._lockstep, self._plain_gpus)
+
     def create_accelerator_and_postprocess(self) -> None:
         """Leave an Accelerator that a subclass builds plain, because `DistributedTrainer` replaces it."""
         workers.report_output(self.args.output_dir)
@@ -39,10 +49,11 @@ class _DropInTrainer(Base):
             _is_for_trainer.reset(before)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        if self.args.device.type == "cuda":
-            job = self._lockstep.worker.job
-            host_gpus.warn_of_smaller_batch(self.args.per_device_train_batch_size, job.max_workers * job.parallel.fsdp)
-        if self._lockstep.worker.job.main_process == "first":  # Trainer has created it only on machine 0.
+        if self._lockstep.world > 1:
+            host_gpus.warn_of_smaller_batch(
+                self.args.per_device_train_batch_size, self._plain_gpus, self._lockstep.world
+            )
+        if self._lockstep.worker.job.is_pooled:  # Trainer has created it only on machine 0.
             os.makedirs(self.args.output_dir, exist_ok=True)
         return super().train(*args, **kwargs)
 
@@ -57,7 +68,7 @@ class Accelerator(accelerator.Accelerator):
 
     def start_training(self, *args: Any, **kwargs: Any) -> None:
         super().start_training(*args, **kwargs)
-        if self._lockstep.world > 1 or self.worker.job.main_process == "first":
+        if self._lockstep.world > 1 or self.worker.job.is_pooled:
             self._create_project_folder()
 
     def _create_project_folder(self) -> None:

@@ -12,6 +12,7 @@ from accelerate import DistributedType
 from accelerate.state import AcceleratorState, PartialState
 
 from paceline.errors import ScriptError
+from paceline.integrations import guards
 from paceline.integrations.huggingface import main_process
 from paceline.train.lockstep import Lockstep
 
@@ -77,7 +78,7 @@ def as_one_process(is_main: bool | None = None) -> Iterator[None]:
     before = {name: getattr(PartialState(), name) for name in ONE_PROCESS | indices}
     _update(ONE_PROCESS | indices)
     try:
-        with main_process.following_index() if indices else contextlib.nullcontext():
+        with guards.following_index() if indices else contextlib.nullcontext():
             yield
     finally:
         _update(before)

@@ -86,7 +86,7 @@ class PacelineStrategy(Strategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return self._lockstep.is_writer if self.worker.job.main_process == "first" else self.global_rank == 0
+        return self._lockstep.is_writer if self.worker.job.is_pooled else self.global_rank == 0
 
     @property
     def _trainer(self) -> Any:

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import logging
 import os
+import secrets
 import signal
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -40,6 +41,9 @@ logger = logging.getLogger(__name__)
 
 POLL_S = 0.1
 
+SEED_BITS = 31
+"""NumPy takes seeds below 2**32, and programs add their rank or epoch to one."""
+
 REPEATED = {REJOINING, FOLLOWER}
 """These mark the further processes and the restarts of a `paceline join` that runs a train function."""
 
@@ -63,6 +67,7 @@ def program_launcher(
     """
     # `paceline join` starts its program sooner without these.
     from paceline.runtime.api.serve import with_default_saving
+    from paceline.runtime.cluster import requeue
     from paceline.runtime.launch.launcher import Launcher, check_process_count
     from paceline.runtime.launch.local_programs import LocalPrograms
     from paceline.runtime.ssh.counting import check_places
@@ -83,8 +88,10 @@ def program_launcher(
         fix = "add --listen and enough --machines. Without --listen, all of them run here and take the GPUs in turn"
         raise JobError(f"--devices offers {machine.devices} of this host's GPUs to a run with {places} places", fix)
     check_process_count(count, job.shards)
+    job = with_default_saving(job)
+    attempt = requeue.identify(job, os.environ)  # A scheduler repeats the command, which has no drawn seed.
     return Launcher(
-        with_default_saving(job),
+        _with_seed(job, Path(resume) if resume else requeue.continued_folder(job, attempt)),
         Script(),
         [],
         progress=True,
@@ -93,8 +100,21 @@ def program_launcher(
         on_ready=on_ready,
         resume=Path(resume) if resume else None,
         new_invitation=new_invitation,
+        attempt=attempt,
         programs=LocalPrograms(count, _join_options(job, machine), remote if job.hosts else None),
     )
+
+
+def _with_seed(job: Job, continued: Path | None) -> Job:
+    """Give a job without a seed that of the run which it continues, or else a new one, as the plain command would get.
+
+    Several workers take their order of examples from the job's seed. A new one would change a seeded program's result.
+    """
+    if job.names_seed:
+        return job
+    if continued is not None and (continued / "job.toml").exists():
+        return jobs.job(job, seed=jobs.load(continued / "job.toml").seed)
+    return jobs.job(job, seed=secrets.randbits(SEED_BITS)) if job.is_pooled else job
 
 
 def join_if_command(

@@ -52,6 +52,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+MISSING_FILE_FIX = (
+    "if the program writes that file under a guard such as is_main_process, only the first machine has it. Use "
+    "is_local_main_process there, so that each host writes its own"
+)
+
 
 class Session:
     """Builds a `worker` and its connections. Call `begin`, then `finish` or `fail`, and finally `close`.
@@ -201,6 +206,8 @@ class Session:
             where = f"the traceback is in {self._output}"
             where = f"{REPLAY_FIX}; {where}" if self._state.is_replaying else where
             where = f"{device_fix}; {where}" if device_fix else where
+            if isinstance(error, FileNotFoundError) and self._job.is_pooled and self.worker.process_rank:
+                where = f"{MISSING_FILE_FIX}; {where}"
             mine = TrainError(f"{self._name}: {type(error).__name__}: {error}", where)
             mine.__cause__ = error
         mine = self._parts.explain_memory(error, self._job, self.worker.version + 1) or mine

@@ -75,6 +75,12 @@ class Assignment(msgspec.Struct, frozen=True):
         return self.is_local and not self.index
 
     @property
+    def is_further_machine(self) -> bool:
+        """Whether several machines form the run's only worker, and this copy is not the first."""
+        is_pooled = self.job["machines"] > 1 and max(self.job["workers"], self.job["most_workers"]) == 1
+        return is_pooled and not self.is_writer
+
+    @property
     def ddp_command(self) -> str:
         """The command that would run this job's program with `--ddp`."""
         job = self.job

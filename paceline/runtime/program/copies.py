@@ -246,7 +246,7 @@ class Copies:
         processes = 1 if job.machines > 1 else job.parallel.ranks
         environment |= {
             channel.SEED: str(job.seed),
-            host_gpus.PLAIN_COUNT: str(host_gpus.count_visible() if assignment.is_writer else 0),
+            **host_gpus.plain_variables(assignment.is_writer),
             GPUS: gpus_of(assignment.index, processes),
         }
         if job.threads or (self._count > 1 and THREADS[0] not in environment):

@@ -22,6 +22,7 @@ from paceline.parallel.free_memory import free_bytes
 from paceline.parallel.out_of_memory import BEFORE_SPLIT_FIX
 from paceline.parallel.waiting_blocks import expecting_split, is_split_expected
 from paceline.runtime.program.channel import ONE_PROCESS_FIX, PLAIN_LOOP_FIX, Channel
+from paceline.train.patches import missing_folders
 
 until_joined = contextlib.ExitStack()
 """Close it when the process joins. The worker then takes over."""
@@ -50,6 +51,8 @@ def prepare_process(environment: dict[str, str], working_folder: str) -> None:
         raise channel.refuse(f"{what}, so each machine would train alone", assignment.not_joined_fix)
 
     until_joined.enter_context(register_optimizer_step_pre_hook(refuse_step))
+    if assignment.is_further_machine:
+        missing_folders.create_from_now_on()
     if assignment.job["machines"] > 1:
         room = min(Bytes(assignment.options.get("memory") or sys.maxsize), free_bytes(torch.device("cpu")))
         until_joined.enter_context(file_backed_beyond(room / 2))

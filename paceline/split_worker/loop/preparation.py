@@ -74,6 +74,11 @@ class SplitPreparation(Preparation):
 
     def _make_source(self) -> BatchSource:
         source = super()._make_source()
+        in_flight = self._context.in_flight
+        assert isinstance(in_flight, SplitInFlightBatches)
+        if self._context.job.is_pooled:
+            source.draws.is_enabled = True
+            source.draws.share_states = in_flight.share_random_states
         return PerRankSource(source.loader, self._mesh) if self._per_rank else source
 
     def _describe_devices(self) -> m.Devices | None:

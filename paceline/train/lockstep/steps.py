@@ -17,6 +17,7 @@ from paceline.errors import DataError
 from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.checks.loss_reduction import count_targets
+from paceline.train.library_loop import RunLoop
 from paceline.train.lockstep.accumulation import AccumulationDetector
 from paceline.train.lockstep.peers import TIMEOUT_S, Peers
 from paceline.train.lockstep.process_group import provide_process_group
@@ -159,6 +160,15 @@ class Lockstep(Peers):
         self.loop.end_training(is_certain=True)
         if self.steps:
             self.on_training(False)
+
+    @property
+    def saved_global_batch(self) -> int | None:
+        """The examples in a global batch of the checkpoint that is being resumed, if there is one that knows them."""
+        if not (isinstance(self.loop, RunLoop) and self.loop.state.is_replaying):
+            return None
+        saved = self.loop.state.replay.position.get("library", {})
+        _items, examples = saved.get("sizes", (None, None))
+        return None if examples is None else int(examples)
 
     def provide_process_group(self) -> None:
         """Let `torch.distributed` reach all data ranks. A second call does nothing."""

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from paceline.train.patches import missing_folders
 from paceline.train.patches.file_writes import DURING_REPLAY, warn_of_kept_file
 
 _plain = torch.save
@@ -32,6 +33,8 @@ def watching(is_replaying: Callable[[], bool]) -> Iterator[None]:
 @functools.wraps(_plain)
 def save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
     path = Path(os.path.realpath(f)) if isinstance(f, str | os.PathLike) else None
+    if path is not None:
+        missing_folders.create_for(path)
     if path is None or not os.access(path.parent, os.W_OK) or (path.exists() and not path.is_file()):
         _plain(obj, f, *args, **kwargs)
         return

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from paceline import job as jobs
 from paceline.runtime.check.command import dropout
 from paceline.runtime.check.command.outside_effects import before_outside_effect
-from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
+from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, surround
 from paceline.runtime.check.command.records import CUT_SHORT, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import CheckPlan
@@ -66,7 +66,6 @@ class PlainRecorder(Recorder):
         return self.step
 
     def prepare(self, things: Sequence[Any]) -> tuple[Any, ...]:
-        seed_loaders(things, self._worker.job.seed)
         return tuple(things)
 
     def _is_recorded(self, optimizer: Optimizer) -> bool:

@@ -10,7 +10,7 @@ import random
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -20,7 +20,6 @@ import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader, RandomSampler
 
 from paceline.model import trees
 from paceline.runtime.check.command.dropout import DropoutSwitch, make_noise_constant
@@ -182,15 +181,6 @@ def surround(owner: Any, name: str, around: Callable[..., Any]) -> None:
         return around(plain, *args, **kwargs)
 
     setattr(owner, name, call)
-
-
-def seed_loaders(things: Sequence[Any], seed: int) -> None:
-    """Give the shuffling loaders among the arguments of `prepare` a generator, so that all runs get the same order."""
-    for loader in (each for each in things if isinstance(each, DataLoader) and each.generator is None):
-        loader.generator = torch.Generator().manual_seed(seed)
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        if isinstance(sampler, RandomSampler) or getattr(sampler, "generator", False) is None:
-            sampler.generator = sampler.generator or loader.generator  # type: ignore[union-attr]
 
 
 def layer_buffers(module: nn.Module, keys: dict[int, str]) -> Iterator[tuple[str, str, Tensor]]:

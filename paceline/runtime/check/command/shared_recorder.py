@@ -20,7 +20,7 @@ from paceline import __version__
 from paceline.errors import PacelineError
 from paceline.log import notice
 from paceline.runtime.check.command.outside_effects import before_outside_effect
-from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, seed_loaders, surround
+from paceline.runtime.check.command.recorder import Recorder, layer_buffers, record_tensor, surround
 from paceline.runtime.check.command.records import MachineRecord, StepRecord, TensorRecord
 from paceline.runtime.program.channel import Channel
 from paceline.runtime.program.check_plan import KEY, CheckPlan
@@ -80,7 +80,6 @@ class SharedRecorder(Recorder):
     # The worker's calls -----------------------------------------------------------------------------------------------
 
     def _prepare(self, plain: Callable[..., Any], /, *things: Any, **options: Any) -> Any:
-        seed_loaders(things, self._worker.job.seed)
         self._is_training = True  # The optimizers that paceline builds are of no interest.
         return plain(*things, **options)
 
