@@ -153,4 +153,4 @@ def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: 
     from paceline.runtime.ssh import counting
 
     is_stored = bool(resume) and not job_file.lower().endswith(".toml")
-    return counting.with_hosts(job, set(_given(job_file, sets)), False, devices, is_stored)
+    return counting.with_hosts(job, set(_given(job_file, sets)), devices, is_stored)

@@ -49,18 +49,25 @@ def test_trainer(tmp_path: Path) -> None:
     launch_threads(train, workers=1, runs=str(tmp_path))
 
 
-def test_a_subclass_with_its_own_accelerator_still_trains_in_the_run(tmp_path: Path) -> None:
+def test_a_subclass_trains_with_the_settings_and_overrides_of_its_own_accelerator(tmp_path: Path) -> None:
+    class Tripling(accelerate.Accelerator):
+        def backward(self, loss: Any, **kwargs: Any) -> None:
+            super().backward(3 * loss, **kwargs)
+
     class Own(Trainer):
         def create_accelerator_and_postprocess(self) -> None:
             super().create_accelerator_and_postprocess()
-            self.accelerator = accelerate.Accelerator(cpu=True)
+            self.accelerator = Tripling(cpu=True, gradient_accumulation_steps=2)
 
-    def train(worker: Any) -> None:
-        args = TrainingArguments(str(tmp_path / "out"), max_steps=2, use_cpu=True, save_strategy="no")
-        distributed(Own, worker)(gpt(), args, train_dataset=rows(4)).train()
-        assert worker.version == 2
+    def fit(kind: Any) -> Any:
+        settings = {"max_steps": 2, "optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0.0, "save_strategy": "no"}
+        trainer = kind(gpt(), TrainingArguments(str(tmp_path / "out"), use_cpu=True, **settings), train_dataset=rows(4))
+        trainer.train()
+        return dict(trainer.model.named_parameters())
 
-    launch_threads(train, workers=1, runs=str(tmp_path))
+    expected = fit(Own)
+    run = launch_threads(lambda worker: fit(distributed(Own, worker)), workers=1, runs=str(tmp_path))
+    torch.testing.assert_close({name: run.weights()[name] for name in expected}, expected, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -158,12 +158,12 @@ def test_the_hosts_are_counted(settings, devices, size):
 )
 def test_a_resumed_run_follows_its_new_hosts_and_can_take_the_old_ones_back(settings, hosts, size, listens):
     def resumed(job, hosts):
-        return counting.with_hosts(jobs.job(job, hosts=hosts), {"hosts"}, False, devices=1, is_stored=True)
+        return counting.with_hosts(jobs.job(job, hosts=hosts), {"hosts"}, devices=1, is_stored=True)
 
     first = job_of(settings)
     second = resumed(first, hosts)
     assert (size_of(second), bool(second.listen)) == (size, listens)
-    assert counting.with_hosts(second, set(), False, devices=1, is_stored=True) == second
+    assert counting.with_hosts(second, set(), devices=1, is_stored=True) == second
     third = resumed(second, first.hosts)
     assert (third.machines, third.workers, third.listen) == (first.machines, first.workers, "")
 

@@ -34,13 +34,27 @@ class WorkerAccelerator(accelerate.Accelerator):
     def __init__(
         self, lockstep: Lockstep, divide_evaluation: bool | None, collectives: bool = True, **kwargs: Any
     ) -> None:
+        self._connect(lockstep, divide_evaluation, collectives)
+        with process_state.launcher_hidden(), process_state.as_one_process():
+            super().__init__(**kwargs)
+        self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
+
+    @classmethod
+    def adopt(cls, built: Any, lockstep: Lockstep, divide_evaluation: bool | None) -> None:
+        """Turn a plain Accelerator that the script has built into this class. It keeps its settings and overrides."""
+        if isinstance(built, WorkerAccelerator):
+            what = "a Trainer cannot use paceline's Accelerator, which has a training loop of its own"
+            raise ScriptError(what, "let it create an accelerate.Accelerator")
+        given = type(built)
+        built.__class__ = cls if given is accelerate.Accelerator else type(given.__name__, (given, cls), {})
+        built._connect(lockstep, divide_evaluation, collectives=True)
+        built.dataloader_config.dispatch_batches = False
+
+    def _connect(self, lockstep: Lockstep, divide_evaluation: bool | None, collectives: bool) -> None:
         self._lockstep, self._divide_evaluation = lockstep, divide_evaluation
         self._is_alone = lockstep.world == 1 or not collectives
         self.is_building_training_loader = False
         self.worker = lockstep.worker
-        with process_state.launcher_hidden(), process_state.as_one_process():
-            super().__init__(**kwargs)
-        self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
         if not (self._is_alone or divide_evaluation):
             lockstep.loop.cleanup.enter_context(self._gathered_once())
             if "torchmetrics" in sys.modules:

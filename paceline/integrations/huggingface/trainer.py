@@ -50,7 +50,6 @@ from paceline.integrations.huggingface.training_mode import TrainingMode
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss, has_library_steps
 from paceline.integrations.workers import lockstep_for
 from paceline.libraries import TRL
-from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
 
@@ -201,11 +200,11 @@ class DistributedTrainer(TrainerResume):
         build = functools.partial(TrainerAccelerator, self._lockstep, self._divide_evaluation)
         with process_state.as_one_process(), process_state.replaced(transformers.trainer, "Accelerator", build):
             super().create_accelerator_and_postprocess()
-            if not isinstance(self.accelerator, TrainerAccelerator):
-                notice(
-                    f"{type(self).__name__} creates its own Accelerator; paceline uses one from the training arguments"
-                )
-                transformers.Trainer.create_accelerator_and_postprocess(self)
+        if not isinstance(self.accelerator, TrainerAccelerator):  # A subclass has built its own.
+            TrainerAccelerator.adopt(self.accelerator, self._lockstep, self._divide_evaluation)
+            self.gather_function = functools.partial(
+                self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
+            )
         self.accelerator.weigh = self._weigh
         if self._lockstep.loop.round:  # Only a federation has rounds.
             seed = self.args.seed if self.args.data_seed is None else self.args.data_seed

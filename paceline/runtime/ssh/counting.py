@@ -10,12 +10,11 @@ from paceline.job import Job
 from paceline.runtime.cluster.invitation import LISTEN
 
 
-def with_hosts(job: Job, named: Set[str], is_for_workers: bool, devices: int, is_stored: bool) -> Job:
-    """Fill in what `hosts` implies: the offer of the project, and the number of machines or workers.
+def with_hosts(job: Job, named: Set[str], devices: int, is_stored: bool) -> Job:
+    """Fill in what `hosts` implies: the offer of the project, and the number of machines, or a resumed run's workers.
 
     Args:
         named: The settings that the user has given with this command. They stay as they are.
-        is_for_workers: Whether those include one that asks for workers in place of machines.
         devices: The number of copies of the program on this machine.
         is_stored: Whether the other settings come from the run that is resumed.
 
@@ -39,8 +38,6 @@ def with_hosts(job: Job, named: Set[str], is_for_workers: bool, devices: int, is
         return _recounted(job, count) if is_too_wide and job.hosts and not job.listen else job
     if is_stored:
         return job if job.listen else _recounted(job, count)
-    if is_for_workers:
-        return jobs.job(job, workers=count)
     return jobs.job(job, machines=count, fewest_machines=1 if _may_lose_machines(job) else 0, workers=1)
 
 
