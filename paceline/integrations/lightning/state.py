@@ -21,6 +21,7 @@ from paceline.integrations.lightning.package import (
     _Sync,
     move_data_to_device,
 )
+from paceline.integrations.lightning.reloads import LoaderReloads
 from paceline.integrations.lightning.reporter import Reporter
 
 LOGGER_FIELDS = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics", "_first_loop_iter", "_current_fx")
@@ -33,6 +34,10 @@ class LightningProgress:
         self._trainer = trainer
         self._savers = [each for each in trainer.callbacks if isinstance(each, ModelCheckpoint)]
         self._has_default_folder = [saver.dirpath is None for saver in self._savers]
+        self._reloads = {
+            "train": LoaderReloads(trainer, trainer.fit_loop, "train"),
+            "val": LoaderReloads(trainer, trainer.fit_loop.epoch_loop.val_loop, "val"),
+        }
 
     def batches_ahead(self) -> int:
         """Lightning reads ahead to find the last batch of a loader without a length."""
@@ -40,7 +45,8 @@ class LightningProgress:
 
     def script_objects(self) -> dict[str, Any]:
         callbacks = [each for each in self._trainer.callbacks if not isinstance(each, Reporter)]
-        return {"module": self._trainer.lightning_module} | {each.state_key: each for each in callbacks}
+        modules = {"module": self._trainer.lightning_module, "datamodule": self._trainer.datamodule}
+        return modules | {each.state_key: each for each in callbacks}
 
     def load_hooks(self) -> list[Any]:
         return []
@@ -60,6 +66,7 @@ class LightningProgress:
             "step": trainer.global_step,
             "loop": loop.state_dict() | {"state_dict": {}},  # without the state of the unsharded loader
             "reloaded": loop._last_train_dl_reload_epoch,
+            "reloads": {kind: each.last for kind, each in self._reloads.items()},
             "should_stop": trainer.should_stop,
             "checkpoint": self._run_save_hooks(),
             "datamodule": trainer.datamodule.state_dict() if trainer.datamodule is not None else {},
@@ -97,6 +104,8 @@ class LightningProgress:
         self._load_loops(state)
         trainer.fit_loop.epoch_progress.reset()
         trainer.fit_loop.epoch_progress.increment_by(state["epoch"])
+        for kind, saved in state.get("reloads", {"train": {"epoch": state["reloaded"]}}).items():
+            self._reloads[kind].resume_from(saved)
 
     def _load_loops(self, state: dict[str, Any]) -> None:
         loop = self._trainer.fit_loop
@@ -108,6 +117,8 @@ class LightningProgress:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer, loop = self._trainer, self._trainer.fit_loop
         self._load_loops(state)
+        for reloads in self._reloads.values():
+            reloads.has_restored = True
         loop._data_fetcher.fetched += loop.epoch_loop.batch_progress.current.ready
         loop._last_train_dl_reload_epoch, trainer.should_stop = state["reloaded"], state["should_stop"]
         for saver, is_default in zip(self._savers, self._has_default_folder, strict=True):

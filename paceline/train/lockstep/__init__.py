@@ -16,6 +16,7 @@ from paceline.train.lockstep.process_group import reduce
 from paceline.train.lockstep.resumable_loader import ShardedLoader
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 from paceline.train.lockstep.training_loader import LoaderWrapper
+from paceline.train.resume.epoch_history import copy_score, is_score
 from paceline.train.resume.script_loops import RetryDetector
 from paceline.train.resume.variable_capture import register_missed_schedulers
 
@@ -29,6 +30,8 @@ __all__ = [
     "RetryDetector",
     "ScheduleLengthCheck",
     "ShardedLoader",
+    "copy_score",
+    "is_score",
     "numbers_in",
     "of_source",
     "on_assignment",
