@@ -19,7 +19,6 @@ WITHOUT_WORKER = {
     "register its state with worker.keep() before the loop": _REGISTER,
     "save it with worker.keep": _REGISTER,
     "pass it to worker.keep()": _REGISTER,
-    "use worker.steps() or a counter": "use a counter",
     "in worker.steps(n)` in place of range(n)": "in ...` as a `while` loop that counts its steps",
     "skip them with `for epoch in worker.epochs(10)` in place of range(10), or with `for step in worker.steps(1000)`": (
         "let the program skip that code after an epoch without batches, and resume again"

@@ -16,7 +16,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from paceline.errors import DataError, ModelError, OptimizerError
 from paceline.exchange.interfaces import JoinResult
 from paceline.exchange.weight_sync import ExchangeWeightSync
-from paceline.log import notice
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.model.serialization.huggingface import describe_pretrained
@@ -58,11 +57,6 @@ from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
 from paceline.train.step import Stepper
-
-REPLAYED_EPOCH = (
-    "resuming: the code after each completed epoch runs again with the checkpoint's weights, so ignore its metrics. "
-    "To skip that code, loop over worker.epochs(n)"
-)
 
 
 def apply_batch_size(context: WorkerContext, loader: Any) -> Any:
@@ -275,8 +269,8 @@ class Preparation:
         )
         context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
         context.loader.on_progress = context.progress.on_batch
-        if job.command:
-            context.loader.on_replayed_epoch = lambda: notice(REPLAYED_EPOCH)
+        context.loader.on_pass = context.loops.on_pass
+        context.loader.keeps_scores = bool(job.command)
         checks = stepper.checks
         batch_checks = checks.loader, checks.padding, checks.fetch_order, checks.step_counters
         context.loader.observers += [check.on_batch for check in batch_checks]

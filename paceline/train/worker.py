@@ -112,6 +112,7 @@ class Worker(BaseWorker):
         """The models and the prepared optimizers of the current training phase."""
         self.record_weight = self._stepper.add_weight
         self._context.cleanup.enter_context(table.applied(job.patch_torch))
+        self._context.cleanup.callback(state.replay.until_restored.close)
         self._context.cleanup.enter_context(torch_save.watching(lambda: state.is_replaying))
 
     def _expect_same_data(self) -> None:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import paceline
-from paceline.errors import Suspended
+from paceline.errors import DataError, Suspended
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.model import scratch
@@ -150,14 +150,18 @@ def rewind(worker: Any) -> None:
     for load in (lambda: data.load_state_dict(state), lambda: accelerator.load_state(folder)):
         load()
         rest = list(epoch())
-        assert (len(rest), rest == second[2:]) == (4, generator is None)
+        assert (len(rest), rest == second[2:]) == (4, True)
     assert len(list(epoch())) == 6
 
 
-@pytest.mark.parametrize("kind", ["shuffled", "stream", "own generator"])
-def test_a_stateful_loader_returns_to_its_position(kind: str, tmp_path: Path, capfd: Any) -> None:
+def test_a_stateful_loader_refuses_another_order(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="in another order"):
+        paceline.launch(rewind, workers=2, runs=str(tmp_path), args={"kind": "own generator"})
+
+
+@pytest.mark.parametrize("kind", ["shuffled", "stream"])
+def test_a_stateful_loader_returns_to_its_position(kind: str, tmp_path: Path) -> None:
     paceline.launch(rewind, workers=2, runs=str(tmp_path), args={"kind": kind})
-    assert ("in another order" in "".join(capfd.readouterr())) == (kind == "own generator")
 
 
 @pytest.mark.parametrize(

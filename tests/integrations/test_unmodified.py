@@ -91,19 +91,21 @@ def test_ctrl_c_saves_no_result_and_a_resume_ends_with_the_plain_weights(project
     assert files(there / "out") == ["steps.txt"]  # The script writes that itself.
 
 
-def test_a_resumed_accelerate_loop_warns_of_the_epochs_that_it_evaluates_again(project, tmp_path):
+def test_a_resumed_accelerate_loop_prints_no_metrics_of_replayed_epochs(project, tmp_path):
     pause = "if epoch and os.path.exists('slow'): os.makedirs('training', exist_ok=True); time.sleep(1)"
     source = (project / "with_accelerate.py").read_text().replace("range(3)", "range(12)")
     source = source.replace("in loader:", f"in loader:\n            {pause}")
     (tmp_path / "loop.py").write_text(f"import os, time\n{source}")
-    execute(tmp_path, "python loop.py plain 4")
+    expected = re.findall(r"error [.\d]+", execute(tmp_path, "python loop.py plain 4"))
     (tmp_path / "slow").touch()
     with Terminal(tmp_path, f"paceline run {PIPELINE} --name r -- loop.py out 4") as run:
         run.wait_for((tmp_path / "training").exists)
         run.process.send_signal(signal.SIGINT)
-        assert "Ignore the metrics" not in run.expect_exit(130)
+        run.expect_exit(130)
     (tmp_path / "slow").unlink()
-    assert execute(tmp_path, "paceline run --resume runs/r").count("Ignore the metrics") == 1
+    printed = re.findall(r"error [.\d]+", execute(tmp_path, "paceline run --resume runs/r"))
+    assert 0 < len(printed) < len(expected)
+    assert printed == expected[-len(printed) :]
     torch.testing.assert_close(weights(tmp_path / "out"), weights(tmp_path / "plain"), rtol=0, atol=1e-5)
 
 

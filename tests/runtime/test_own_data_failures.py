@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.errors import Suspended, WorkerLost
+from paceline.errors import ResumeError, Suspended, WorkerLost
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.launch.joined_worker import acquire_slot
 from paceline.runtime.process.worker_session import run_worker
@@ -156,9 +156,13 @@ def test_an_interrupted_epoch_keeps_its_shuffle(tmp_path: Path, kind: str, step:
     assert not any("another batch" in log.read_text() for log in tmp_path.glob("*/log/*"))
 
 
-@pytest.mark.parametrize("how", ["kill", "suspend"])
-def test_a_shuffle_that_cannot_be_repeated_warns(tmp_path: Path, how: str) -> None:
-    interrupt_shuffled(tmp_path, "unknown", how)
+def test_a_shuffle_that_cannot_be_repeated_stops_a_resume(tmp_path: Path) -> None:
+    with pytest.raises(ResumeError, match="epoch 1 starts with another batch"):
+        interrupt_shuffled(tmp_path, "unknown", "suspend")
+
+
+def test_a_shuffle_that_cannot_be_repeated_warns(tmp_path: Path) -> None:
+    interrupt_shuffled(tmp_path, "unknown", "kill")
     assert "epoch 1 starts with another batch" in next(tmp_path.glob("*/log/worker-1.log")).read_text()
 
 

@@ -10,8 +10,7 @@ from torch import nn
 
 from paceline.model.serialization import state_dicts
 from paceline.model.tensor_bytes import from_bytes
-from paceline.train.resume import rank_states, variable_capture
-from paceline.train.resume.script_frames import ScriptCode
+from paceline.train.resume import rank_states, script_frames, variable_capture
 from paceline.train.resume.variable_capture import ScriptVariables
 
 LIBRARY = """
@@ -70,7 +69,6 @@ def library(monkeypatch):
 )
 def test_an_object_of_any_size_is_saved_once_and_restored(library, kind, way, monkeypatch):
     monkeypatch.setattr(variable_capture, "MAX_ELEMENTS", 100)  # 100 kB
-    monkeypatch.setattr(variable_capture, "notice", pytest.fail)
 
     def script(saved):
         model = nn.Linear(1, 1)
@@ -103,21 +101,18 @@ def test_a_librarys_loop_saves_a_large_copy_of_the_weights_but_no_view(monkeypat
     torch.testing.assert_close(saved, {"best": best})
 
 
-def test_a_downloaded_metric_is_not_the_scripts_state(monkeypatch):
-    monkeypatch.setattr(variable_capture, "notice", pytest.fail)
+def test_a_downloaded_metric_is_not_the_scripts_state():
     metric = type("Accuracy", (), {"__module__": "evaluate_modules.metrics.accuracy"})()
     metric.filelocks = metric.file_paths = None
     variables = ScriptVariables(nn.Linear(1, 1), None)
     variables.begin_pass()
     metric.filelocks, metric.file_paths = [object()], ["cache.arrow"]
-    assert not variables.state_dict()["plain"]
+    assert not any(variables.state_dict().values())
 
 
 @pytest.mark.parametrize(("call", "is_read"), [("vars()", True), ("vars(code)", False)])
 def test_only_a_bare_vars_reads_a_loop_variable(call, is_read):
-    values = {"__name__": "script", "code": ScriptCode()}
-    exec(f"{call}; is_read = code.reads('script', 'step')", values)
-    assert values["is_read"] == is_read
+    assert script_frames.is_read(compile(call, "script", "exec"), "step") == is_read
 
 
 def test_a_follower_stores_only_the_tensors_that_differ_from_the_leaders():

@@ -20,10 +20,14 @@ from tests.train.test_resume import back_to, numbers
 ROWS = 24
 
 
+class Log(list[int]):
+    """A resume would restore a plain list, with what the first run has read."""
+
+
 class Rows(IterableDataset[Tensor]):
     """Noisy rows. A loaded state applies to the next pass, or to all of them if it `is_sticky`."""
 
-    read: ClassVar[list[int]] = []
+    read: ClassVar[Log] = Log()
 
     def __init__(self, is_sticky: bool = False) -> None:
         self.start = self.position = 0

@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.errors import ScriptError
+from paceline.errors import ResumeError
 from paceline.runtime.launch.threads import launch_threads
 from tests.support.models import difference, wait_for
 from tests.train.test_resume import numbers
@@ -81,7 +81,7 @@ def test_resume_in_a_later_epoch(kind: str, tmp_path: Path) -> None:
     run = launch_threads(script, workers=1, save_every=13, runs=tmp_path, name="run")
     expected = {name: value.clone() for name, value in run.weights().items()}
     if kind == "range":
-        with pytest.raises(ScriptError, match=r"for step in worker\.steps"):
+        with pytest.raises(ResumeError, match=r"for step in worker\.steps"):
             launch_threads(script, run.job, resume=folder)
         script = functools.partial(fit, "steps", folder)
     assert difference(launch_threads(script, run.job, resume=folder).weights(), expected) == 0

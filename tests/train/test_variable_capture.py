@@ -10,7 +10,7 @@ import shutil
 import sys
 from collections import deque
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.log import notice
+from paceline.errors import ResumeError
 from paceline.model.serialization import state_dicts
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.resume import variable_capture
@@ -165,22 +165,112 @@ class Slotted:
     count: int = 0
 
 
-def test_state_that_cannot_be_restored_warns(capsys: pytest.CaptureFixture[str]) -> None:
-    notice.cache_clear()
-    slotted, kept, constant, counter, history = Slotted(), Slotted(), Slotted(), itertools.count(), [0]
-    variables = variable_capture.ScriptVariables(nn.Linear(1, 1), None)
-    variables.kept.append(kept)
-    variables.begin_pass()
-    slotted.count = kept.count = next(counter) + constant.count + 1
-    history *= variable_capture.MAX_ELEMENTS + 1
-    late = Patience()
-    saved = variables.state_dict()
-    del late
-    variables.load_state_dict(saved)
-    warnings = capsys.readouterr().err
-    for text in ("slotted (Slotted)", "counter (count)", "history (list)", "late cannot be restored"):
-        assert text in warnings
-    assert warnings.count("worker.keep") == 4
+class Result(NamedTuple):
+    epoch: int
+    loss: torch.Tensor
+
+
+HELPERS = """
+calls = 0
+
+def call():
+    global calls
+    calls += 1
+
+class Schedule:
+    position = 0
+
+def make_counter():
+    count = 0
+    def counter():
+        nonlocal count
+        count += 1
+        return count
+    return counter
+
+def remember(value, seen=[]):
+    seen.append(value)
+    return len(seen)
+
+def annealed():
+    for step in range(100):
+        yield 1 / (1 + step)
+"""
+
+METER = "class Meter:\n    def __init__(self, handle):\n        self.total, self.handle = 0.0, handle\n"
+
+
+def stored(state: Any) -> Any:
+    return state_dicts.from_bytes(state_dicts.EncodedState(state, "variables").to_bytes())
+
+
+@pytest.fixture
+def fresh_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that imports a module as a new process would."""
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "own_helpers.py").write_text(HELPERS)
+    (tmp_path / "site-packages/library_meters.py").write_text(METER)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+
+    def load(name: str) -> Any:
+        monkeypatch.delitem(sys.modules, name, raising=False)
+        return importlib.import_module(name)
+
+    return load
+
+
+def test_state_outside_plain_variables_is_restored(fresh_module: Any) -> None:
+    def train(handle: int, saved: Any = None) -> Any:
+        helpers = fresh_module("own_helpers")
+        meter = fresh_module("library_meters").Meter(handle)
+        counter, slotted, steps, rates = helpers.make_counter(), Slotted(), itertools.count(), iter([0.3, 0.2, 0.1])
+        losses: list[float] = []
+        results: list[Result] = []
+        late: Any = None
+        variables = variable_capture.ScriptVariables(nn.Linear(1, 1), None)
+        variables.begin_pass()
+        if saved is None:
+            helpers.call()
+            helpers.remember(counter())
+            helpers.Schedule.position = slotted.count = next(steps) + 7
+            meter.total += next(rates)
+            losses += [0.5] * (variable_capture.MAX_ELEMENTS + 1)
+            results.append(Result(3, torch.tensor(0.25)))
+            late = Patience()
+            late(2.0)
+            late.owner = slotted
+            return stored(variables.state_dict())
+        variables.load_state_dict(saved)
+        assert (helpers.calls, helpers.remember(0), counter(), helpers.Schedule.position) == (1, 2, 2, 7)
+        assert (slotted.count, next(steps), next(rates), meter.total, meter.handle) == (7, 1, 0.2, 0.3, handle)
+        assert len(losses) == variable_capture.MAX_ELEMENTS + 1
+        assert [(each.epoch, each.loss.item()) for each in results] == [(3, 0.25)]
+        assert (type(late), late.best, late.owner is slotted) == (Patience, 2.0, True)
+        return None
+
+    train(4, train(3))
+
+
+def test_state_that_cannot_be_saved_stops_only_a_script_that_uses_it(fresh_module: Any) -> None:
+    def train(saved: Any = None) -> Any:
+        rates = fresh_module("own_helpers").annealed()
+        others = iter(DataLoader(TensorDataset(torch.ones(4))))
+        cycled = itertools.cycle([1, 2, 3])
+        unused = iter(DataLoader(TensorDataset(torch.ones(4))))
+        variables = variable_capture.ScriptVariables(nn.Linear(1, 1), None)
+        variables.begin_pass()
+        if saved is None:
+            next(rates), next(others), next(cycled)
+            return stored(variables.state_dict())
+        variables.load_state_dict(saved)
+        assert next(unused)
+        for name, iterator in {"rates": rates, "others": others, "cycled": cycled}.items():
+            with pytest.raises(ResumeError, match=f"the script uses `{name}`"):
+                next(iterator)
+        return None
+
+    train(train())
 
 
 def test_containers_that_another_thread_changes_can_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,7 +295,7 @@ def test_containers_that_another_thread_changes_can_be_saved(monkeypatch: pytest
 
     for container in shared.values():
         length = len(container)
-        assert variable_capture._summary(container) == (length, [])
+        assert variable_capture._summary(container)[1] == length
         assert variable_capture._fingerprint(container)[0] is type(container)
     keys = list(shared["dict"])
     assert list(state_dicts.EncodedState(shared["dict"], "shared").tree) == keys

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from accelerate.state import GradientState
 
+from paceline.errors import DataError
 from paceline.log import notice
 from paceline.train.lockstep import (
     BatchInfo,
@@ -19,10 +20,6 @@ from paceline.train.lockstep import (
     ShardedLoader,
 )
 
-REPLAYED_EPOCH = (
-    "resuming: the completed epochs get no batches, but the rest of their code runs with the checkpoint's weights. "
-    "Ignore the metrics that the program prints for them; accelerate's trackers do not get them"
-)
 BYPASSED = (
     "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "
     "batches, call the method accelerator.skip_first_batches(loader, n) instead of the function"
@@ -32,8 +29,8 @@ CACHED = (
     "may count too much. Iterate over the loader again instead"
 )
 OTHER_ORDER = (
-    "the loader continues a saved epoch in another order, so some examples repeat and others are left out. Keep the "
-    "data as it was, and give the sampler no generator of its own"
+    "the loader would continue the epoch of load_state() in another order, and so repeat some examples and omit others",
+    "keep the data as it was, and give the sampler no generator of its own",
 )
 
 
@@ -48,7 +45,8 @@ class TrainingLoader(ShardedLoader):
         self._is_exhausted = self._is_in_pass = False
         self._drawn, self._saved_order = 0, ""
         self._checkpoints, self._retries = checkpoints, RetryDetector()
-        self.open_pass, checkpoints.loader = checkpoints.batches, self
+        self.open_pass = checkpoints.batches
+        checkpoints.follow(self)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the epoch of the next batch, and the number of batches before it."""
@@ -59,6 +57,7 @@ class TrainingLoader(ShardedLoader):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Let the next pass continue at a position that `state_dict` has returned."""
+        self._checkpoints.check_not_ahead(state["epoch"], state["batches"])
         self.seed = state["seed"]
         self.seek(0, state["epoch"], [])
         self.skipped, self._loader.iteration = state["batches"], state["epoch"]
@@ -90,23 +89,30 @@ class TrainingLoader(ShardedLoader):
             return
         if not lockstep.loop.begin_pass():
             return
+        self._checkpoints.on_script_pass()
         if self._checkpoints.skip_completed_epoch():
+            self.skipped = 0  # The script may have skipped the first batches of this epoch, and not of the next.
             if not self._retries.is_retry():
-                if lockstep.worker.job.command:  # Such a program has no `worker.epochs` to skip the whole epoch.
-                    notice(REPLAYED_EPOCH)
+                self._checkpoints.on_empty_epoch()
                 self.on_replayed_epoch()
                 return
             while self._checkpoints.skip_completed_epoch():
                 pass
-        self._is_exhausted, self._is_in_pass, self._drawn = False, True, self.skipped
+        self._is_exhausted = False
+        self._is_in_pass = True
+        consumed = self._checkpoints.consumed_before_resume()
+        self._drawn = self.skipped + (consumed or 0)
         try:
             for batch in _as_active(self, super().__iter__()):
                 if lockstep.worker.stopped:
                     break
                 lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
                 if self._saved_order not in ("", self.digest):
-                    notice(OTHER_ORDER)
+                    raise DataError(*OTHER_ORDER)
                 self._drawn, self._saved_order = self._drawn + 1, ""
+                if consumed is not None:
+                    yield from self._checkpoints.dummies(batch, consumed, length=self._length_if_known())
+                    consumed = None
                 self.expect_forward()
                 yield batch
         finally:

@@ -100,12 +100,19 @@ class ScriptChecks:
             rank = self._context.rank
             notice(Difference(ScriptError(what, fix), (rank, rank)).warning(mode))
 
+    def _report_obstacle(self, what: str, fix: str) -> None:
+        """Report a habit of the loop that no checkpoint captures. A resume then stops, and a restart begins anew."""
+        obstacles = self._context.state.components.obstacles
+        if (what, fix) not in obstacles:
+            obstacles.append((what, fix))
+        self.report(what, fix)
+
     def begin_phase(self) -> None:
         """Renew the checks that follow the loader and the optimizers of one call of `prepare`."""
         self.loader = LoaderCheck()
-        self.fetch_order = FetchOrderCheck(self.report)
+        self.fetch_order = FetchOrderCheck(self._report_obstacle)
         self.fingerprint: InputFingerprint | None = None
-        self.kept_gradients = KeptGradientCheck(self.report)
+        self.kept_gradients = KeptGradientCheck(self._report_obstacle)
         self.random_numbers = RandomNumberCheck()
         self.step_counters = StepCounterCheck(self._context.rank, self._count_steps, self.report)
         self.schedules: list[ScheduleLengthCheck] = []
@@ -151,7 +158,7 @@ class ScriptChecks:
         self._warn_if_window_is_uneven()
         if self._context.in_flight.used_unsaved_gradients and self._context.state.saves:
             what, fix = UNSAVED_GRADIENTS
-            self.report(what.format(optimizer_index), fix)
+            self._report_obstacle(what.format(optimizer_index), fix)
 
     def _warn_if_window_is_uneven(self) -> None:
         """Warn if a script that accumulates by hand adds up batches of different sizes.

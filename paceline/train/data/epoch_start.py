@@ -6,21 +6,21 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+from paceline.errors import ResumeError
 from paceline.log import ignoring_errors, notice
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
 
-REORDERED = (
-    "epoch {epoch} starts with another batch than before the interruption. If the order of the examples has changed, "
-    "this epoch repeats some and omits others. Seed the loader's shuffling by worker and epoch"
-)
+REORDERED = "epoch {epoch} starts with another batch than before the interruption, so it may repeat or omit examples"
+SEED_LOADER = "seed the loader's shuffling by worker and epoch"
 
 
 class EpochStart:
     """The random states from before an epoch's first batch, and a hash of that batch.
 
     `loader` is None if its source repeats the shuffle by itself, and `is_shared` if other processes read the same
-    batches. `random` holds the global states.
+    batches. `random` holds the global states. Another first batch is an error if the epoch `must_repeat`. A worker
+    that joins a run only warns, because an error would end the run for the others.
     """
 
     def __init__(self, loader: Any, is_shared: bool = False) -> None:
@@ -28,6 +28,7 @@ class EpochStart:
         self._loader, self._is_shared = loader, is_shared
         self._state: dict[str, Any] = {}
         self._encoded = b""
+        self.must_repeat = False
 
     @functools.cached_property
     def _generators(self) -> list[Any]:
@@ -58,10 +59,13 @@ class EpochStart:
             self._state["first"] = saved["first"]
 
     def on_first_batch(self, first: str) -> None:
-        """Record the batch's hash `first`, and warn if it differs from that of the interrupted pass."""
+        """Record the batch's hash `first`, and compare it with that of the interrupted pass."""
         if self._state:
             if self._state.get("first", first) != first:
-                notice(REORDERED.format(epoch=self._state["epoch"]))
+                error = ResumeError(REORDERED.format(epoch=self._state["epoch"]), SEED_LOADER)
+                if self.must_repeat:
+                    raise error
+                notice(str(error))
             self._state, self._encoded = self._state | {"first": first}, b""
 
     def state_dict(self) -> dict[str, Any]:

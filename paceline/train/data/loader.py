@@ -84,6 +84,9 @@ class EpochIterator:
         self.paces_schedulers = True
         """Whether per-batch schedulers advance by `len(loader)` in an epoch, however many batches this worker takes."""
 
+        self.keeps_scores = False
+        """Whether replayed epochs get back their totals and best scores. A train function has `worker.epochs`."""
+
         self.observers: list[Callable[[Any], None]] = []
         """Called with each training batch before the loop receives it."""
         self.on_progress: Callable[[int, float | None, bool], None] = lambda *_: None
@@ -94,6 +97,8 @@ class EpochIterator:
         """Called when a pass will be empty, because the run has completed its epoch."""
         self.on_epoch_end: Callable[[], None] = lambda: None
         """Called when all workers have finished an epoch in which this one had batches."""
+        self.on_pass: Callable[[], None] = lambda: None
+        """Called when the script opens a training pass. It may skip completed epochs."""
         self.loop_position: Callable[[bool], dict[str, Any]] = lambda _: {}
         """Returns the position of the script's own loops, given whether gradients are being accumulated."""
 
@@ -131,6 +136,7 @@ class EpochIterator:
         self._uses_worker_epochs = False
         """Whether the script loops over `worker.epochs(n)`, so that its schedules are meant to end with the data."""
         self._unstepped_tail: UnsteppedTail | None = None
+        self._replay.watch_counts()
 
     @property
     def is_iterating(self) -> bool:
@@ -141,6 +147,10 @@ class EpochIterator:
     def _has_started_with_run(self) -> bool:
         """Whether this worker has neither resumed from a checkpoint nor entered a run in progress."""
         return self._replay.position is None
+
+    @property
+    def _records_scores(self) -> bool:
+        return self.keeps_scores and self._state.saves and not self._state.is_replaying
 
     def _has_trained_in_pass(self) -> bool:
         """Return whether an optimizer step has used a batch of the latest training pass, or the next step will."""
@@ -182,6 +192,7 @@ class EpochIterator:
                 yield from self.source.unsharded()
                 return
         self._open_training_pass()
+        is_resuming = self._state.is_replaying
         this_pass = object()
         self._current_pass = this_pass
         was_read = False
@@ -189,6 +200,8 @@ class EpochIterator:
         try:
             while not self._is_epoch_over:  # This repeats if the worker gets another's batch while it waits.
                 for batch in self._yield_batches():
+                    if is_resuming and not was_read:
+                        yield from self._replay.dummies(batch, consumed=self._reader.read, length=self._length())
                     was_read = True
                     yield batch
                     if self._current_pass is not this_pass:
@@ -204,6 +217,8 @@ class EpochIterator:
                     return
                 self._wait_for_epoch_end()
             self._in_flight.raise_if_cut_short()
+            if self._records_scores:
+                self._state.scores.record_end(self.epoch)
             if was_read and not self._has_trained_in_pass() and not self._in_flight.stopped:
                 self._warn_partial_evaluation()
         finally:
@@ -212,6 +227,7 @@ class EpochIterator:
 
     def _open_training_pass(self) -> None:
         """Move to the epoch of the pass that the script has started."""
+        self.on_pass()
         self._begin()
         if self.epoch == 0:
             self._peeking_lines.on_first_epoch()
@@ -223,7 +239,12 @@ class EpochIterator:
                 self._begin()
         if self._is_epoch_over:
             self.on_replayed_epoch()
+            self._replay.on_empty_epoch()
+            if self.keeps_scores:
+                self._state.scores.replay(self.epoch, with_totals=True)
         else:
+            if self._records_scores:
+                self._state.scores.record_start(self.epoch)
             pace.reset(self.epoch, share=self._paced_batches())
 
     def _begin(self) -> None:
@@ -320,8 +341,12 @@ class EpochIterator:
 
     def _paced_batches(self) -> int:
         """Return the number of batches by which schedulers advance in an epoch, or 0 if they are not paced."""
-        with contextlib.suppress(TypeError):  # The source may have no length.
-            return len(self.source) if self.paces_schedulers else 0
+        return self._length() if self.paces_schedulers else 0
+
+    def _length(self) -> int:
+        """Return this worker's number of batches in an epoch, or 0 if the source has no length."""
+        with contextlib.suppress(TypeError):
+            return len(self.source)
         return 0
 
     # Batches ----------------------------------------------------------------------------------------------------------

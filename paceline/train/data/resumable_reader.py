@@ -103,6 +103,7 @@ class ResumableReader:
             if self._state.is_replaying:
                 position = self._replay.position
                 self._source.start.rewind(self._epoch, position)  # The epoch's shuffle must repeat.
+                self._source.start.must_repeat = bool(position["read"]) and not self._replay.is_joining
                 self._source.bookmarks.resume_from(position.get("bookmark"))
                 self.read = position["read"]
                 pace.reset(self._epoch, share=self._batches_per_epoch(), read=self.read)
@@ -132,7 +133,7 @@ class ResumableReader:
         return batch
 
     def _check_loop_counters(self) -> None:
-        """Raise ScriptError if one of the script's `for` loops would repeat iterations that the run has made."""
+        """Raise ResumeError if one of the script's `for` loops would repeat iterations that the run has made."""
         try:
             script_loops.check_counters(self._replay.position.get("loops", {}))
         except PacelineError as error:
@@ -198,6 +199,7 @@ class ResumableReader:
             "bookmark": self._source.bookmark(self._epoch, self.read),  # The loader's own state, if it has one.
             "sampler": self._source.sampler_state.state_dict(),
             "draws": self._source.draws.state_dict(),
+            "history": self._state.scores.state_dict(),
             "began": self._source.start.random,  # The global random states from before the epoch's shuffle.
             "start": self._source.start.state_dict(),  # The loader's own random states from then.
         }

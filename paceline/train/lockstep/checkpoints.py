@@ -20,7 +20,6 @@ from paceline.train.lockstep.steps import Lockstep
 from paceline.train.resume import script_loops
 from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.components import Stateful
-from paceline.train.resume.epoch_history import MAX_EPOCHS, EpochHistory, Record
 from paceline.train.resume.step_loops import NO_LOADER
 
 VOTE_S = 5.0
@@ -73,7 +72,6 @@ class LoopCheckpoints:
         self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
         self._postponed = 0
         self._is_checked = False
-        self._history = EpochHistory((self.saved or {}).get("history", {}))
         self.until_restored = contextlib.ExitStack()
         """Is closed when a resumed script has reached the saved position."""
 
@@ -96,6 +94,40 @@ class LoopCheckpoints:
     def epoch(self) -> int:
         return -1 if self.loader is None else self.loader.epoch
 
+    # A loop of the script's own, as with accelerate -------------------------------------------------------------------
+
+    def follow(self, loader: ShardedLoader) -> None:
+        """Take the loader over which the script itself loops."""
+        self.loader = loader
+        if self.saved is not None:
+            self._state.replay.watch_counts()
+
+    def on_script_pass(self) -> None:
+        """Record that the script opens that loader. Raises ResumeError if it has begun beyond the saved position."""
+        if self._saves or self.saved is not None:
+            self._loops.on_pass()
+
+    def on_empty_epoch(self) -> None:
+        """Record that the script's loop gets no batches, because the run has completed this epoch."""
+        self._state.replay.on_empty_epoch()
+
+    def check_not_ahead(self, epoch: int, batches: int) -> None:
+        """Raise ResumeError if a replaying script moves its loader beyond the saved position."""
+        if self.saved is not None and (epoch, batches) > (self.saved["epoch"], self.saved["drawn"]):
+            saved = f"batch {self.saved['drawn']} of epoch {self.saved['epoch']}"
+            raise script_loops.ahead_error("batch", f"{batches} of epoch {epoch}", saved)
+
+    def consumed_before_resume(self) -> int | None:
+        """If the next pass is the interrupted one, return how many of its batches the script's loop has had."""
+        if self.saved is None or self.loader is None or self.epoch + 1 < self.saved["epoch"]:
+            return None
+        self.check_not_ahead(self.saved["epoch"], self.loader.skipped)
+        return int(self.saved["drawn"]) - self.loader.skipped
+
+    def dummies(self, batch: Any, consumed: int, length: int) -> Iterator[Any]:
+        """Yield what lets the index of the script's loop continue, before the first `batch` of that pass."""
+        return self._state.replay.dummies(batch, consumed, length)
+
     def skip_completed_epoch(self) -> bool:
         """Skip the script's next pass, and return True, if it was trained on before the checkpoint."""
         if self.saved is None or self.loader is None:
@@ -106,22 +138,15 @@ class LoopCheckpoints:
         self._state.skip_epoch()
         self._restore_order(self.loader, self.saved)
         self.loader.skip_epoch()
-        self._replay_scores()
+        # A train function may tell a replayed epoch by its empty totals. A command would divide by them.
+        self._state.scores.replay(self.epoch, with_totals=bool(self._lockstep.worker.job.command))
         return True
 
-    def _replay_scores(self) -> None:
-        """Set the script's counters and best scores to those of the epoch that has just been skipped."""
-        variables = self._state.components.variables
-        # A train function may tell a replayed epoch by its empty totals. A command would divide by them.
-        record = self._history.for_replay(
-            self.epoch, variables.first_scores, with_totals=bool(self._lockstep.worker.job.command)
-        )
-        if record is not None:
-            variables.load_scores(record)
+    @property
+    def _records_scores(self) -> bool:
+        return self.loader is not None and self._lockstep.is_prepared
 
-    def _record_scores(self, records: dict[int, Record], epoch: int) -> None:
-        if self.loader is not None and self._lockstep.is_prepared and epoch < MAX_EPOCHS:
-            records[epoch] = self._state.components.variables.scores()
+    # Any library's loop -----------------------------------------------------------------------------------------------
 
     def keep(self, name: str, thing: Any) -> None:
         """Add an object of the library to the checkpoints, if the run saves or restores any."""
@@ -153,7 +178,8 @@ class LoopCheckpoints:
         position: dict[str, Any]
         if saved is None:
             position = {"epoch": loader.epoch + 1, "drawn": loader.skipped, "began": rng_state.states(), "last": {}}
-            self._record_scores(self._history.starts, position["epoch"])
+            if self._records_scores:
+                self._state.scores.record_start(position["epoch"])
             batches = loader.read()
         else:
             position = {key: saved[key] for key in ("epoch", "drawn", "began", "last")}
@@ -175,15 +201,15 @@ class LoopCheckpoints:
                 self._state.checkpointer.snapshot(self._position(loader, position))
             position |= {"last": rng_state.states(), "drawn": position["drawn"] + 1}
             if (batch := next(batches, NOTHING)) is NOTHING:
-                self._record_scores(self._history.ends, position["epoch"])
+                if self._records_scores:
+                    self._state.scores.record_end(position["epoch"])
                 return
             keep_step_start()
             if state is not None:
                 self._state.checkpointer.submit(state)
             self._count_postponed(is_due)
             yield batch
-            if saved is not None and saved["drawn"]:
-                self._state.components.variables.warn_reset_counters(saved["drawn"])
+            self._state.replay.after_batch()
 
     # Saving -----------------------------------------------------------------------------------------------------------
 
@@ -230,7 +256,7 @@ class LoopCheckpoints:
             "bookmark": loader.bookmark(position["drawn"]),
             "sampler": loader.sampler_state.state_dict(),
             "lockstep": self._lockstep.state_dict(),
-            "history": self._history.state_dict(),
+            "history": self._state.scores.state_dict(),
             "state": self._library.state_dict(),
         }
         loop = self._loops.position() | {"epoch": position["epoch"], "library": library}

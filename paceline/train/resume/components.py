@@ -74,6 +74,7 @@ class Components:
     Attributes:
         data: The fingerprint of the training data. Loading that of other data raises DataError.
         names: The `spec_names` of the whole model, which are stored beside the components.
+        obstacles: The cause and the fix of each habit of the loop that keeps a checkpoint from being exact.
         schedules: Follows the definitions of the learning rate schedulers.
         variables: The script's local and global variables.
         layer_attributes: The plain attributes of the model's modules, such as a dropout rate.
@@ -82,6 +83,7 @@ class Components:
     def __init__(self) -> None:
         self.data: Stateful = DictState({})
         self.names: dict[str, str] = {}
+        self.obstacles: list[tuple[str, str]] = []
         self.schedules: Schedules
         self.variables: ScriptVariables
         self.layer_attributes: LayerAttributes
@@ -160,4 +162,4 @@ class Components:
     def state_dict(self, position: Any) -> dict[str, Any]:
         """Return the contents of a worker's file in a checkpoint: the loop's position, and each component's state."""
         states = {name: thing.state_dict() for name, thing in self.of_checkpoint().items()}
-        return {"place": position, "parts": states, "names": self.names}
+        return {"place": position, "parts": states, "names": self.names, "obstacles": list(self.obstacles)}

@@ -13,7 +13,7 @@ Loops make both final calls through `WorkerState.restore`, once they have reache
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -26,8 +26,10 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange
 from paceline.log import notice
 from paceline.model.serialization import state_dicts
+from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
-from paceline.train.resume import rank_states
+from paceline.train import rng_state
+from paceline.train.resume import batch_counters, muted_output, rank_states
 from paceline.train.resume.components import ERROR_FEEDBACK, Components, Stateful
 from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
 from paceline.train.scheduler_pace import pace
@@ -58,6 +60,8 @@ class Replay:
             - "ahead": the random states from before a batch that was read ahead, or None.
         has_skipped_epoch: Whether the script has had an epoch without batches.
         on_end: Is called when the replay ends, before the components are loaded.
+        on_restored: Is called when a checkpoint's components have been loaded.
+        until_restored: Is closed when the replay ends, or the worker leaves.
     """
 
     _layout = rank_states.RankLayout()
@@ -69,6 +73,8 @@ class Replay:
         self.position: Any = None
         self.has_skipped_epoch = False
         self.on_end: Callable[[], None] = lambda: None
+        self.on_restored: Callable[[], None] = lambda: None
+        self.until_restored = contextlib.ExitStack()
         self._rank = rank
         self._client = client
         self._folder = folder
@@ -82,6 +88,11 @@ class Replay:
         self._target: m.RunProgress | None = None
         """The progress that a joining worker has fetched last, until it is loaded."""
         self._has_trained = False
+        self._is_muted = False
+        self._obstacles: list[tuple[str, str]] = []
+        self._unfed_generators: list[dict[str, Any]] = []
+        """The locals of the script's generators before the restore, when none had got a batch."""
+        self._counts: batch_counters.CountRestorer | None = None
         if checkpoint is not None:
             self._read(checkpoint)
 
@@ -112,10 +123,52 @@ class Replay:
         return self._target is not None
 
     def after_batch(self) -> None:
-        """Record that the loop has finished a batch, and warn if it has reset a counter that was restored."""
+        """Record that the loop has finished a batch. Raises ResumeError if its index has not continued."""
         self._has_trained = True
-        if self.position is not None and self.position["read"]:
-            self._components.variables.warn_reset_counters(self.position["read"])
+        restorer = self._counts
+        if restorer is not None and restorer.can_check:
+            self._counts = None
+            with self._stopping_only_a_resume():
+                restorer.check()
+
+    # The script's own loop --------------------------------------------------------------------------------------------
+
+    def watch_counts(self) -> None:
+        """Prepare to continue the index of the script's loop over its batches, if it replays."""
+        if self.is_active:
+            self.until_restored.enter_context(batch_counters.watching())
+
+    def on_empty_epoch(self) -> None:
+        """Record that the script's loop gets no batches. What it prints until the replay ends would be false."""
+        if self._to_restore and not self._is_muted:
+            self._is_muted = True
+            self.until_restored.enter_context(muted_output.muted())
+
+    def dummies(self, batch: Any, consumed: int, length: int) -> Iterator[Any]:
+        """Yield what the loader must yield before its first `batch` after the replay. See `CountRestorer`."""
+        self._counts = batch_counters.CountRestorer(consumed, length, self._unchanged)
+        with self._stopping_only_a_resume():
+            yield from self._counts.dummies(batch)
+
+    @contextlib.contextmanager
+    def _stopping_only_a_resume(self) -> Iterator[None]:
+        """A worker that has joined a run only warns, because an error would end the run for the others too."""
+        try:
+            yield
+        except ResumeError as error:
+            if self._checkpoint is not None:
+                raise
+            notice(str(error))
+
+    @contextlib.contextmanager
+    def _unchanged(self) -> Iterator[None]:
+        variables = self._components.variables
+        saved = EncodedState(variables.state_dict(), "variables").to_bytes()
+        random_states = rng_state.states()
+        variables.load_generators(self._unfed_generators)  # One that reads ahead must not hold a batch yet.
+        yield
+        variables.load_state_dict(state_dicts.from_bytes(saved, self._device))
+        rng_state.restore(random_states)
 
     # From a checkpoint ------------------------------------------------------------------------------------------------
 
@@ -129,6 +182,7 @@ class Replay:
         state, has_this_process = rank_states.select(state, self._layout, self._device)
         self.position = state["place"]
         self._to_restore = state["parts"]
+        self._obstacles = state.get("obstacles", [])
         has_this_worker = self._rank in checkpoint.workers
         if not has_this_worker:
             for name in ERROR_FEEDBACK:
@@ -164,9 +218,13 @@ class Replay:
 
     def restore_checkpoint(self) -> None:
         """End the replay of a resumed worker. Raises ResumeError if the script lacks one of the saved objects."""
+        if self._obstacles:
+            raise ResumeError(*self._obstacles[0])
         # This loads the run's weights, because the checkpoint already has the edits that the replay has repeated.
         self._client.run(self._client.protocol.finish_replay())
         self.on_end()
+        self.until_restored.close()
+        self._unfed_generators = self._components.variables.copy_generators()
         saved = self._to_restore
         self._to_restore = {}
         components = self._components.of_checkpoint()
@@ -178,7 +236,10 @@ class Replay:
                 f"the run was saved with {', '.join(unknown)}, which the script no longer has",
                 "create and keep the same objects as in the first run, before the first batch",
             )
+        if self._components.variables.starts_later(saved.get("variables", {})):
+            _forget_definitions(saved)
         _load_all(components, saved)
+        self.on_restored()
 
     def check_resumed(self) -> None:
         """Raise ResumeError if the script has ended before it reached the saved position."""
@@ -243,6 +304,7 @@ class Replay:
         if not run.has_peers and self._exchange.optimizer_home == "servers":
             self._client.send(m.CaughtUp())
         self.on_end()
+        self.until_restored.close()
         self._target = None
 
         report = run.report
@@ -279,6 +341,15 @@ class Replay:
             source = "the latest checkpoint" if name in saved else "its initial state"
             notice(f"no other worker could provide {name}, so worker {self._rank} continues it from {source}")
         return {name: saved[name] for name in names & saved.keys()}
+
+
+def _forget_definitions(saved: dict[str, Any]) -> None:
+    """Keep the rates that a program has loaded from its own files from passing for the user's new settings."""
+    for name, state in saved.items():
+        if name.startswith("optimizer "):
+            state["first"] = [{} for _ in state["first"]]
+        elif name == "schedules":
+            state["definitions"] = [{} for _ in state["definitions"]]
 
 
 def _load_all(components: dict[str, Stateful], saved: dict[str, Any]) -> None:

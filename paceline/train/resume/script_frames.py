@@ -9,8 +9,8 @@ import importlib.metadata
 import inspect
 import itertools
 import sys
-from collections.abc import Iterator
-from types import CodeType, FrameType
+from collections.abc import Iterator, Mapping
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 LIBRARIES = {"paceline", "torch", "numpy", *sys.stdlib_module_names}
@@ -65,13 +65,22 @@ class ScriptCode:
                 found.setdefault(module, frame.f_globals)
         return found
 
-    def reads(self, scope: str, name: str) -> bool:
-        """Return False if the variable belongs to a running function or script, none of whose code uses its value."""
-        for frame in frames():
-            code, module = frame.f_code, module_of(frame)
-            if scope == (f"{module}.{code.co_qualname}" if code.co_flags & inspect.CO_NEWLOCALS else module):
-                return _loads(code, name)
-        return True
+    def generator_scopes(self) -> list[Values]:
+        """Return the locals of the script's running generators, innermost first. After changes, call `write_back`."""
+        running = (frame for frame in frames() if module_of(frame) in self)
+        return [frame.f_locals for frame in running if frame.f_code.co_flags & inspect.CO_GENERATOR]
+
+    def named_modules(self, scopes: Mapping[str, Values]) -> dict[str, Values]:
+        """Return the globals of the script's modules that these variables hold, or take a function or class from."""
+        names = {_module_name(value) for values in scopes.values() for value in list(values.values())}
+        modules = {name: sys.modules.get(name) for name in sorted(names) if name in self}
+        return {name: vars(module) for name, module in modules.items() if hasattr(module, "__file__")}
+
+    def module_globals(self) -> list[Values]:
+        """Return the globals of all modules of the script, and of any other project's running functions."""
+        running = [frame.f_globals for frame in frames() if package_of(module_of(frame)) not in LIBRARIES]
+        modules = [(name, module) for name, module in sys.modules.copy().items() if type(module) is ModuleType]
+        return running + [vars(module) for name, module in modules if vars(module).get("__file__") and name in self]
 
     def write_back(self) -> None:
         """Apply changes to the result of `scopes`. Since Python 3.13, they apply at once."""
@@ -81,12 +90,20 @@ class ScriptCode:
                     ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
-def _loads(code: CodeType, name: str) -> bool:
+def _module_name(thing: Any) -> str:
+    if type(thing) is ModuleType:
+        return thing.__name__
+    is_definition = issubclass(type(thing), type | FunctionType)
+    return str((thing if is_definition else type(thing)).__module__)
+
+
+def is_read(code: CodeType, name: str) -> bool:
+    """Return whether a function's code, or that of a function inside it, uses a variable's value."""
     instructions = (each for each in dis.get_instructions(code) if each.opname not in ("PUSH_NULL", "EXTENDED_ARG"))
     for each, following in itertools.pairwise(instructions):
         names = each.argval if isinstance(each.argval, tuple) else (each.argval,)
         if isinstance(each.argval, CodeType):
-            if name not in each.argval.co_varnames and _loads(each.argval, name):
+            if name not in each.argval.co_varnames and is_read(each.argval, name):
                 return True
         elif "LOAD_" in each.opname and each.opname not in NOT_READS:
             loaded = names[1:] if each.opname.startswith("STORE_") else names  # STORE_FAST_LOAD_FAST does both.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from paceline.errors import DataError, ScriptError
 from paceline.log import notice
-from paceline.train.resume import script_loops
+from paceline.train.resume import batch_counters, script_loops
 from paceline.train.resume.worker_state import WorkerState
 
 NO_LOADER: dict[str, Any] = {"epoch": 0, "read": 0, "source": None, "began": {}, "ahead": None}
@@ -42,6 +43,7 @@ class StepLoops:
         """The running loop's key and its index."""
         self._ended: dict[str, int] = {}
         """The loader's epoch at the end of each finished loop."""
+        self._passes = script_loops.PassCounters()
         self._has_stepped = self._was_used = False
         self._is_between_steps = True
         """Whether no iteration has begun since the last complete step. Gradients that accumulate are not saved."""
@@ -49,6 +51,26 @@ class StepLoops:
     def on_epoch(self) -> None:
         """Record an iteration of `worker.epochs`, so that a loop's key is the same if earlier epochs are skipped."""
         self._outer, self._calls, self._ended = self._outer + 1, 0, {}
+
+    def on_pass(self) -> None:
+        """Record that the script opens its loader, and skip the epochs that it has left out by itself.
+
+        Raises:
+            ResumeError: The script continues from its own files, which are newer than the checkpoint.
+        """
+        if not self._state.is_tracked:
+            return
+        self._passes.on_pass()
+        replay = self._state.replay
+        if not replay.is_active or replay.is_joining or "passes" not in replay.position:
+            return
+        saved = replay.position["passes"]
+        counts_steps = self._current is not None or replay.position["steps"]["current"] is not None
+        remaining = None if counts_steps else self._passes.passes_until(saved)
+        if remaining is not None:
+            self._skip_through(replay.target_epoch - remaining - 1)
+            batch_counters.forget_skipped_epochs()
+        replay.on_restored = functools.partial(self._passes.continue_from, saved)
 
     def on_step(self, is_complete: bool) -> None:
         """Record a call of `optimizer.step()`, which is not complete if `worker.accumulate` needs more batches."""
@@ -69,7 +91,8 @@ class StepLoops:
         """Return this object's part of the loop position. Within a step, the innermost loop counts micro-batches."""
         loops = list(script_loops.counters().items())
         steps = {"current": self._current, "ended": dict(self._ended), "stepped": self._has_stepped}
-        return {"steps": steps, "loops": dict(loops[:-1] if is_mid_step else loops)}
+        counters = dict(loops[:-1] if is_mid_step else loops)
+        return {"steps": steps, "loops": counters, "passes": self._passes.state_dict()}
 
     def run(self, steps: range, is_stopped: Callable[[], bool]) -> Iterator[int]:
         """See `Worker.steps`."""

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import gc
 import itertools
 import operator
+import sys
 import weakref
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import PurePath
+from types import GeneratorType
 from typing import Any
 
 import numpy as np
@@ -16,30 +22,52 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Sampler
 
-from paceline.log import ignoring_errors, notice
+from paceline.errors import ResumeError
+from paceline.log import ignoring_errors
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
 from paceline.torch_private import version_of, version_or_zero
 from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry, sampler_state, script_loops
+from paceline.train.resume.attribute_views import View
+from paceline.train.resume.built_objects import Builder, NotBuildableError, describe
 from paceline.train.resume.epoch_history import Record, copy_score, is_score
-from paceline.train.resume.library_objects import LOGGERS, SIMPLE, LibraryObjects
+from paceline.train.resume.library_numbers import LibraryNumbers
+from paceline.train.resume.library_objects import SIMPLE, LibraryObjects
+from paceline.train.resume.lost_values import Lost
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
-from paceline.train.resume.script_frames import LIBRARIES, ScriptCode, Values, package_of
+from paceline.train.resume.script_frames import ScriptCode, Values, is_read, package_of
 
 LISTS = {list, tuple, set, deque}
 DICTS = {dict, OrderedDict, Counter}
 
 MAX_ELEMENTS = 100_000
-"""A larger variable is considered data, and is not saved. A kilobyte of a tensor counts as one element."""
+"""A larger variable is not compared item by item. A kilobyte of a tensor counts as one element."""
 
 INFINITE = float("inf")
 HASHED_ELEMENTS = 10_000
 
 NUMBERS = {bool, int, float}
 ITERATORS = {type(iter([])), type(iter(())), type(iter(range(0)))}
+COUNTING = {type(iter(range(0))), itertools.count}
 
-KEEP = "If training depends on it, register its state with worker.keep() before the loop"
+MAX_COUNT = 10**9
+"""A larger integer is a time or a hash, and no counter."""
+
+KINDS = {
+    "plain": "numbers, strings, tensors, and containers of them",
+    "held": "the states of modules, optimizers, trained tensors and objects of libraries",
+    "drawn": "the states of random generators",
+    "built": "descriptions of objects that the loop has created, and of large values",
+    "remaining": "how many items an iterator over a list or a range has left",
+    "numbers": "the changed numbers of a library's object without a state dict",
+    "lost": "the variables that cannot be saved, and that a resumed script must not use",
+    "first": "the initial values of the counters among the plain ones",
+}
+"""The parts of the saved state. Older checkpoints have only the first three."""
+
+CHANGED = (None, None)
+"""A fingerprint that no value has, for a variable that an earlier run has changed."""
 
 State = dict[str, dict[str, Values]]
 
@@ -53,7 +81,7 @@ class ScriptVariables:
 
     def __init__(self, model: nn.Module, loader: Any) -> None:
         self.kept: list[Any] = []
-        """Objects that are saved in another way, and need no warning."""
+        """Objects that are saved in another way."""
         self.roots: dict[str, Values] = {}
         """Further scopes, for the script's objects that only a training library holds."""
         self._code = ScriptCode()
@@ -68,8 +96,9 @@ class ScriptVariables:
         """Each variable's fingerprint at the start of the loop, by scope and name."""
         self._objects: dict[str, Values] = {}
         """The nested scopes that `numbers` reads."""
-        self._restored_counters: dict[tuple[str, str], tuple[int, bool]] = {}
-        """Each restored integer, and whether the loop over the batches has created it."""
+        self._set_up: dict[str, int] = {}
+        """The id of each object that existed before the loop, by its path. A resumed script has these too."""
+        self._library_numbers = LibraryNumbers()
         self._homes: dict[int, tuple[str, str]] = {}
         """For each library's object with a `state_dict`, the one scope and name under which it is saved."""
         self._always_saved: set[tuple[str, str]] = set()
@@ -79,16 +108,21 @@ class ScriptVariables:
 
     def _scopes(self, wanted: Iterable[str] = ()) -> dict[str, Values]:
         running = self._code.scopes() | self.roots
-        return self._nested.find(running | self.libraries.find(running, self.kept), set(wanted))
+        roots = running | self.libraries.find(running, self.kept)
+        others = {name: values for name, values in self._code.named_modules(running).items() if name not in roots}
+        return self._nested.find(roots | others, set(wanted))
 
     def forget_initial(self) -> None:
         """Discard the values recorded at a peek, because the code up to the real loop is still setup."""
         self._initial.clear()
+        self._set_up = {}
 
     def begin_pass(self) -> None:
         """Record the initial values in scopes that are new."""
         self._objects = {}
-        for scope, values in self._scopes().items():
+        scopes = self._scopes()
+        self._set_up = self._set_up or dict(self._nested.identities)
+        for scope, values in scopes.items():
             if scope not in self._initial:
                 _register_objects(values)
                 self.first_scores[scope] = {name: value for name, value in variables(values) if type(value) in SIMPLE}
@@ -96,27 +130,72 @@ class ScriptVariables:
                     if self.libraries.stateful(thing) is not None:
                         self._homes.setdefault(id(thing), (scope, name))
                 self._initial[scope] = {name: _fingerprint(state) for _, name, state in self._states(values)}
-            if ": " in scope and "/" not in scope and not isinstance(values, Items):
+            for name, thing in variables(values):
+                if self._has_only_numbers(thing):
+                    self._library_numbers.observe(scope, name, thing)
+            if ": " in scope and "/" not in scope and not isinstance(values, Items | View):
                 self._objects[scope] = values
 
+    def _has_only_numbers(self, thing: Any) -> bool:
+        """Return whether this is a library's object of which nothing but its numbers can be saved."""
+        if type(thing) in SIMPLE or issubclass(type(thing), (Sampler, Optimizer, nn.Module, *object_registry.KINDS)):
+            return False
+        return self.libraries.is_searchable(thing) and not self._nested.is_searched(thing)
+
     def state_dict(self) -> State:
-        """Return values ("plain"), objects with a state ("held") and generators ("drawn"), by scope and name."""
-        found: State = {"plain": {}, "held": {}, "drawn": {}}
+        """Return the variables that the loop has changed, by kind, scope and name. See KINDS."""
+        found: State = {kind: {} for kind in KINDS}
         scopes = self._scopes()
+        identities = self._nested.identities
+        paths = {identity: path for path, identity in self._set_up.items() if identities.get(path) == identity}
         for scope, values in scopes.items():
-            first = self._initial.get(scope, {})
-            for kind, name, state in self._states(values):
-                is_due = kind == "drawn" or (kind == "plain" and (scope, name) in self._always_saved)
-                if not is_due and name in first and first[name] == _fingerprint(state):
-                    continue
-                if kind == "held" and self._is_alias(scopes, scope, name):
-                    continue
-                if kind != "unsaved":
-                    found[kind].setdefault(scope, {})[name] = state
-                elif name in first and not self._is_kept(values, name):
-                    what = f"{label(scope, name)} ({type(values[name]).__name__})"
-                    notice(f"{what} changes during training, but is not saved automatically. {KEEP}")
+            for kind, name, state in self._changes(scopes, scope, paths):
+                found[kind].setdefault(scope, {})[name] = state
+                first = self.first_scores.get(scope, {}).get(name)
+                if type(state) is int and type(first) is int and 0 <= first <= state < MAX_COUNT:
+                    found["first"].setdefault(scope, {})[name] = first
+            for name, thing in variables(values):
+                if self._has_only_numbers(thing) and (numbers := self._library_numbers.changed(scope, name, thing)):
+                    found["numbers"].setdefault(scope, {})[name] = numbers
         return found
+
+    def _changes(
+        self, scopes: Mapping[str, Values], scope: str, paths: Mapping[int, str]
+    ) -> Iterator[tuple[str, str, Any]]:
+        """Yield the kind, name and state of each variable of a scope that a checkpoint needs."""
+        values = scopes[scope]
+        first = self._initial.get(scope, {})
+        for kind, name, state in self._states(values):
+            is_due = kind in ("drawn", "lost") or (kind == "plain" and (scope, name) in self._always_saved)
+            if not is_due and name in first and first[name] == _fingerprint(state):
+                continue
+            if kind == "held" and self._is_alias(scopes, scope, name):
+                continue
+            if kind in KINDS:
+                yield kind, name, state
+            elif not (isinstance(values, Items) or self._is_kept(values, name)):
+                yield from self._describe(scope, name, values[name], paths)
+
+    def _describe(self, scope: str, name: str, thing: Any, paths: Mapping[int, str]) -> Iterator[tuple[str, str, Any]]:
+        """Yield how to restore a changed variable that is no small plain value, unless it is of no concern."""
+        if type(thing) in ITERATORS:
+            yield "remaining", name, operator.length_hint(thing)
+            return
+        if isinstance(thing, Iterator) and type(thing) is not itertools.count:
+            yield "lost", name, True
+            return
+        if MAX_ELEMENTS < _size(_unwrap(thing)) < INFINITE:
+            if scope in self._nested.datasets:  # It is a cache of examples.
+                return
+            if name not in self._initial.get(scope, {}):  # It is probably a temporary, such as a batch's logits.
+                yield "lost", name, True
+                return
+        # The object itself must be described if it has taken a variable's place, and only referred to elsewhere.
+        is_at_home = paths.get(id(thing)) == _path(scope, name)
+        others = {key: path for key, path in paths.items() if key != id(thing)} if is_at_home else paths
+        # If it has other parts, such as files or modules, those with state are scopes, which `_lose_scope` handles.
+        with contextlib.suppress(NotBuildableError):
+            yield "built", name, describe(thing, self._code, others)
 
     def _is_alias(self, scopes: Mapping[str, Values], scope: str, name: str) -> bool:
         thing = scopes[scope][name]
@@ -126,26 +205,62 @@ class ScriptVariables:
     def _is_kept(self, values: Values, name: str) -> bool:
         return any(each is values[name] or getattr(each, "__dict__", each) is values for each in self.kept)
 
+    def starts_later(self, saved: Mapping[str, Mapping[str, Values]]) -> bool:
+        """Return whether a counter has begun further on than in the saved run, as in a program that loads its files.
+
+        Raises:
+            ResumeError: It has begun beyond its saved value.
+        """
+        is_later = False
+        for scope, firsts in saved.get("first", {}).items():
+            for name, first in firsts.items():
+                now = self.first_scores.get(scope, {}).get(name)
+                if type(now) is int and first < now < MAX_COUNT:
+                    is_later = True
+                    if now > saved["plain"][scope][name]:
+                        raise script_loops.ahead_error(label(scope, name), now, saved["plain"][scope][name])
+        return is_later
+
     def load_state_dict(self, saved: Mapping[str, Mapping[str, Values]]) -> None:
+        """Restore the result of `state_dict`. Raises ResumeError if a function with counters is not running now."""
         wanted = sorted({scope for by_scope in saved.values() for scope in by_scope})
-        scopes = self._scopes(wanted)
-        for scope, values in scopes.items():  # undo the changes of replayed epochs
+        for scope, values in self._scopes(wanted).items():  # undo the changes of replayed epochs
             for name, (kind, value, *_) in self._initial.get(scope, {}).items():
                 if kind in SIMPLE and name in values and _size(values[name]) < INFINITE:
                     values[name] = value
-        for scope in wanted:
-            if scope in scopes:
-                self._load(scope, scopes[scope], {kind: by_scope.get(scope, {}) for kind, by_scope in saved.items()})
         self._code.write_back()
-        if missing := [scope for scope in wanted if scope not in scopes]:
-            notice(f"the state of {', '.join(missing[:3])} cannot be restored because it does not exist now. {KEEP}")
+        self._build(saved.get("built", {}), wanted)
+        scopes = self._scopes(wanted)
+        for scope in wanted:
+            of_scope = {kind: saved.get(kind, {}).get(scope, {}) for kind in KINDS}
+            if scope in scopes:
+                self._load(scope, scopes[scope], of_scope)
+            else:
+                _lose_scope(scope, scopes, of_scope)
+        self._code.write_back()
+
+    def _build(self, saved: Mapping[str, Values], wanted: list[str]) -> None:
+        """Create the objects that the saved loop had created."""
+        if not saved:
+            return
+        scopes = self._scopes([*wanted, *self._set_up])
+        found = {_path(scope, name): thing for scope, values in scopes.items() for name, thing in variables(values)}
+        builder = Builder(
+            self._code, {path: thing for path, thing in found.items() if self._set_up.get(path) == id(thing)}
+        )
+        for scope in sorted(saved.keys() & scopes.keys()):
+            for name, description in saved[scope].items():
+                try:
+                    scopes[scope][name] = builder.build(description, scopes[scope].get(name))
+                except NotBuildableError:
+                    scopes[scope][name] = Lost(label(scope, name))
+        self._code.write_back()
 
     def _load(self, scope: str, values: Values, saved: Mapping[str, Values]) -> None:
         for name, value in saved["plain"].items():
             is_sampled = any(values.get(name) is each for each in self._sampled)
             values[name] = (sampler_state.overwrite if is_sampled else _in_place)(values.get(name), value)
-            if type(value) is int:
-                self._restored_counters[scope, name] = value, name not in self._initial.get(scope, {})
+        lost = list(saved["lost"])
         # A tensor that the loop creates is put back, unless the loop also has to create an optimizer or module for it.
         are_only_tensors = all(isinstance(s, Tensor) or values.get(n) is not None for n, s in saved["held"].items())
         for name, state in {**saved["held"], **saved["drawn"]}.items():
@@ -156,10 +271,33 @@ class ScriptVariables:
                 continue
             if name in saved["held"] and are_only_tensors and not isinstance(values, Items):
                 values[name] = state.requires_grad_()
+            elif not isinstance(state, dict) or state:  # A loss function, for one, has no state.
+                lost.append(name)
+        for name, remaining in saved["remaining"].items():
+            if not _advance(values.get(name), remaining):
+                lost.append(name)
+        for name, numbers in saved["numbers"].items():
+            if self._has_only_numbers(values.get(name)):
+                self._library_numbers.load(scope, name, values[name], numbers)
+        for name in lost:
+            if isinstance(values, Items):
+                _lose_scope(_path(scope, name), self._scopes([scope]), saved)
             else:
-                notice(f"{label(scope, name)} cannot be restored because it does not exist yet. {KEEP}")
-        for name in [*saved["plain"], *saved["held"]]:
-            self._initial.setdefault(scope, {}).pop(name, None)
+                values[name] = Lost(label(scope, name))
+        for name in [*saved["plain"], *saved["held"], *saved["built"], *saved["remaining"]]:
+            self._initial.setdefault(scope, {})[name] = CHANGED
+
+    def copy_generators(self) -> list[Values]:
+        """Return copies of the locals of the running generators, through which the batches reach the loop."""
+        scopes = self._code.generator_scopes()
+        return [{name: copy.copy(v) if type(v) in (list, deque) else v for name, v in each.items()} for each in scopes]
+
+    def load_generators(self, copies: list[Values]) -> None:
+        """Restore the result of `copy_generators`."""
+        for values, saved in zip(self._code.generator_scopes(), copies, strict=False):
+            for name, value in saved.items():
+                values[name] = _in_place(values.get(name), value)
+        self._code.write_back()
 
     def numbers(self) -> dict[str, Values]:
         """Return the numbers that the loop has changed, by scope and name. This is cheap enough for every step."""
@@ -174,7 +312,7 @@ class ScriptVariables:
     def load_numbers(self, saved: Mapping[str, Values]) -> None:
         """Restore the result of `numbers`."""
         for scope, values in self._scopes(saved).items():
-            self._load(scope, values, {"plain": saved.get(scope, {}), "held": {}, "drawn": {}})
+            self._load(scope, values, {kind: {} for kind in KINDS} | {"plain": saved.get(scope, {})})
         self._code.write_back()
 
     def scores(self) -> Record:
@@ -212,28 +350,14 @@ class ScriptVariables:
         scopes = self._scopes().items()
         return {scope: values for scope, values in scopes if not (isinstance(values, Items) or "_modules" in values)}
 
-    def warn_reset_counters(self, read: int) -> None:
-        """After the first batch of a run that resumed after `read` batches, warn of integers that a loop restarted."""
-        now = self._scopes() if self._restored_counters else {}
-        of_outer_loops = {key.split()[1] for key in script_loops.counters()} if now else set()
-        for (scope, name), (before, is_of_loop) in self._restored_counters.items():
-            number = now.get(scope, {}).get(name)
-            if type(number) is not int or number not in (0, 1) or not self._code.reads(scope, name):
-                continue
-            if before > 1 or (is_of_loop and before - number == read - 1 and name not in of_outer_loops):
-                reason = f"was {before} in the restored state" if before > 1 else "the epoch has already begun"
-                notice(
-                    f"{name} is {number} after resuming, but {reason}. If training depends on it, use "
-                    "worker.steps() or a counter that is not a loop variable"
-                )
-        self._restored_counters = {}
-
     def _states(self, values: Values) -> Iterator[tuple[str, str, Any]]:
-        """Yield each variable's kind, name and state. The state of an "unsaved" one only serves to detect changes."""
+        """Yield each variable's kind, name and state. The state of an "other" one only serves to detect changes."""
         for name, thing in variables(values):
             if id(thing) in self._of_loader or issubclass(type(thing), object_registry.KINDS):
                 continue
-            if type(thing) in GENERATORS:
+            if type(thing) is Lost:
+                yield "lost", name, True
+            elif type(thing) in GENERATORS:
                 yield "drawn", name, GENERATORS[type(thing)][0](thing)
             elif (state := self._library_state(thing)) is not None:
                 yield "held", name, state
@@ -244,15 +368,17 @@ class ScriptVariables:
                 if id(thing) not in self._trained:
                     yield "held", name, thing
             elif _size(plain := _unwrap(thing), counts_bytes=not self._may_be_large(thing)) <= MAX_ELEMENTS:
-                yield "unsaved" if isinstance(values, Items) else "plain", name, plain
-            elif not self._nested.is_searched(thing) and (summary := _summary(thing)) is not None:
-                yield "unsaved", name, [summary]
+                yield "other" if isinstance(values, Items) else "plain", name, plain
+            elif self._nested.is_own(thing) or (isinstance(thing, tuple) and type(thing).__module__ in self._code):
+                yield "other", name, [id(thing)]
+            elif (summary := _summary(thing)) is not None:
+                yield "other", name, [summary]
 
     def _may_be_large(self, thing: Any) -> bool:
-        """In a library's loop, a copy of the weights counts too: a replayed epoch would replace the best model."""
+        """A copy of the weights counts too: a replayed epoch would replace the best model."""
         if self.libraries.is_registered(thing):
             return True
-        if not self.roots or type(thing) not in DICTS:
+        if type(thing) not in DICTS:
             return False
         name = next((key for key in itertools.islice(thing, 10) if key in self._weights), None)
         if name is None or type(thing[name]) is not Tensor or not is_storable(thing[name]):
@@ -293,6 +419,32 @@ def label(scope: str, name: str) -> str:
     return f"{scope.partition(': ')[2]}.{name}".lstrip(".").replace("layers/", "")
 
 
+def _path(scope: str, name: str) -> str:
+    """Return the name of the scope that a variable's object has."""
+    return f"{scope}.{name}" if ": " in scope else f"{scope}: {name}"
+
+
+def _lose_scope(scope: str, scopes: Mapping[str, Values], saved: Mapping[str, Values]) -> None:
+    """Handle saved state whose object or function does not exist now. Raises ResumeError for a function's counters."""
+    if ": " not in scope:
+        is_function = scope not in sys.modules and scope.rpartition(".")[0] and not scope.startswith("load hook")
+        if is_function and saved["first"]:
+            what = f"the run was saved inside {scope}, which counts `{min(saved['first'])}` but is not running now"
+            raise ResumeError(what, "resume with the same functions")
+        return
+    # The nearest variable that can be assigned stands for the object, since the items of a copy cannot.
+    owners = [each for each in scopes if scope.startswith(_path(each, ""))]
+    for owner in sorted(owners, key=len, reverse=True):
+        values = scopes[owner]
+        rest = scope.removeprefix(_path(owner, ""))
+        name = rest.partition(".")[0]
+        if name.startswith("layers/") or owner == "library":  # A resumed script may drop a layer or a callback.
+            return
+        if not isinstance(values, Items):
+            values[name] = Lost(label(owner, name))
+            return
+
+
 def _generators(loader: Any) -> Iterator[torch.Generator]:
     """Yield a loader's generators. They need no saving, because a resumed run repeats or rewinds the shuffles."""
     for thing in vars(loader).values() if isinstance(loader, DataLoader | Sampler) else ():
@@ -313,29 +465,50 @@ def _unwrap(thing: Any) -> Any:
 
 
 def _summary(thing: Any) -> Any:
-    """Return plain data that usually changes with a value that cannot be saved, or None if it needs no warning."""
+    """Return plain data that usually changes with a large value or an iterator, or None if it has no known state."""
     kind = type(thing)
-    if kind in LISTS | DICTS:
-        return len(thing), [version_of(item) for item in _first_items(thing) if _is_buffer(item)]
+    if kind in LISTS | DICTS or kind is defaultdict:
+        items = _first_items(thing)
+        return id(thing), len(thing), [version_of(item) if _is_buffer(item) else _identity(item) for item in items]
     if issubclass(kind, Tensor):
-        return version_of(thing) if _is_buffer(thing) else None
+        return (id(thing), version_of(thing)) if _is_buffer(thing) else None
     if kind is np.ndarray:
         return zlib.crc32(thing.flat[:: thing.size // HASHED_ELEMENTS + 1].tobytes())
-    if kind is itertools.count:
+    if kind is itertools.count or issubclass(kind, PurePath):
         return repr(thing)
     if kind in ITERATORS:
         return operator.length_hint(thing)
-    package = package_of(str(kind.__module__))
-    if package in LIBRARIES or package in LOGGERS or issubclass(kind, Sampler | DataLoader | type):
+    return _iterator_position(thing)
+
+
+def _identity(item: Any) -> int:
+    """A long list of data keeps its summary when it is shuffled, which a replay repeats."""
+    return 0 if type(item) in SIMPLE | LISTS | DICTS else id(item)
+
+
+def _iterator_position(thing: Any) -> Any:
+    """Return how far an iterator has come, or None if it is none, has no position, or reads the training loader."""
+    kind = type(thing)
+    if kind is itertools.cycle:
+        parts = gc.get_referents(thing)
+        is_running = any(type(part) is GeneratorType and part.gi_running for part in parts)
+        return None if is_running else [len(part) for part in parts if type(part) is list]
+    if package_of(str(kind.__module__)) == "torch" and issubclass(kind, Iterator):
+        return [value for value in vars(thing).values() if type(value) is int]  # One of them counts its batches.
+    if kind is not GeneratorType or thing.gi_running or thing.gi_frame is None:
         return None
-    with ignoring_errors("reading an object's attributes"):  # attribute access runs another library's code
-        slots = [getattr(thing, name, None) for name in getattr(kind, "__slots__", ())]
-        return [value for value in [*slots, *getattr(thing, "__dict__", {}).values()] if type(value) in NUMBERS]
-    return None
+    # A generator that reads no counter and no other iterator, as one of random batches, can simply start again.
+    frame = thing.gi_frame
+    numbers = [
+        value for name, value in frame.f_locals.items() if type(value) in NUMBERS and is_read(frame.f_code, name)
+    ]
+    inner = [each for each in gc.get_referents(thing) if isinstance(each, Iterator) and type(each) not in COUNTING]
+    positions = [found for each in inner if (found := _summary(each)) is not None]
+    return [*numbers, *positions] or None
 
 
 def _first_items(container: Any) -> list[Any]:
-    items = container.values() if type(container) in DICTS else container
+    items = container.values() if isinstance(container, dict) else container
     return list(itertools.islice(items, 100))
 
 
@@ -381,6 +554,8 @@ def _fingerprint(thing: Any) -> tuple[Any, ...]:
 
 def _in_place(now: Any, value: Any) -> Any:
     """Return the restored value. Lists and dicts are updated in place, because they may have other references."""
+    if now is value:
+        return now
     if isinstance(now, dict) and isinstance(value, dict):
         now.clear()
         now.update(value)
@@ -389,6 +564,14 @@ def _in_place(now: Any, value: Any) -> Any:
         now[:] = value
         return now
     return value.to(now.device) if isinstance(now, Tensor) and isinstance(value, Tensor) else value
+
+
+def _advance(iterator: Any, remaining: int) -> bool:
+    """Take items from an iterator over a list or a range until so many remain, and return whether that is possible."""
+    surplus = operator.length_hint(iterator) - remaining if type(iterator) in ITERATORS else -1
+    if surplus > 0:
+        deque(itertools.islice(iterator, surplus), maxlen=0)
+    return surplus >= 0
 
 
 def _restore(thing: Any, state: Any) -> bool:

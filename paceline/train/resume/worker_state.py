@@ -23,9 +23,10 @@ from paceline.exchange.client.run_files import RunFolder
 from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 from paceline.torch_private import mark_stepped
-from paceline.train.resume import object_registry
+from paceline.train.resume import batch_counters, object_registry
 from paceline.train.resume.checkpointer import Checkpointer
 from paceline.train.resume.components import Components, Stateful
+from paceline.train.resume.epoch_scores import EpochScores
 from paceline.train.resume.progress_reports import ProgressReports
 from paceline.train.resume.pruned_weights import PrunedWeights
 from paceline.train.resume.replay import Replay
@@ -42,6 +43,7 @@ class WorkerState:
         components: The named objects of which the state consists, such as schedulers and the script's variables.
         replay: The position at which this worker enters the run, and the state to load there.
         checkpointer: Captures and writes this worker's share of each checkpoint.
+        scores: The script's counters and best scores of each epoch, for the epochs that a resume replays.
         reports: Sends and fetches progress reports. It exists after `attach`.
         saves: Whether the run saves checkpoints.
         sends_reports: Whether the run has any use for progress reports. This is a setting, while `can_report` and
@@ -69,6 +71,7 @@ class WorkerState:
             replay=self.replay,
             saves=saves,
         )
+        self.scores = EpochScores(self.components, self.replay.position)
         self.reports: ProgressReports
         self._client = client
         self._exchange: Exchange
@@ -108,6 +111,7 @@ class WorkerState:
         self.replay.begin_phase()
         self.checkpointer.begin_phase()
         self.components.begin_phase()
+        self.scores = EpochScores(self.components, position=None)
 
     @property
     def is_replaying(self) -> bool:
@@ -149,6 +153,7 @@ class WorkerState:
         The script still steps its schedulers in such an epoch, but not its optimizers.
         """
         self.replay.has_skipped_epoch = True
+        batch_counters.on_skipped_epoch()
         self._suppress_step_order_warning()
 
     def _suppress_step_order_warning(self) -> None:
