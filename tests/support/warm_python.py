@@ -6,6 +6,7 @@ their start have no effect, except PYTHONPATH. A test of how a process starts mu
 """
 
 import atexit
+import contextlib
 import functools
 import gc
 import importlib
@@ -20,6 +21,7 @@ import tempfile
 import time
 from pathlib import Path
 from types import ModuleType
+from unittest import mock
 
 from paceline.comm.emulation import namespaces
 from paceline.runtime.process import fork_client, fork_server, setup
@@ -87,6 +89,17 @@ def run_warm(words, timeout_s, cwd=".", env=os.environ):
     process = WarmPython(words, cwd=cwd, env=env)
     stdout, stderr = process.communicate(timeout_s)
     return subprocess.CompletedProcess(process.args, process.returncode, stdout, stderr)
+
+
+@contextlib.contextmanager
+def preloading(*modules):
+    """Fork the block's processes from an interpreter of their own, which has also imported these modules."""
+    _server.cache_clear()
+    try:
+        with mock.patch(f"{__name__}.PRELOADED", [*PRELOADED, *modules]):
+            yield
+    finally:
+        _server.cache_clear()
 
 
 @functools.cache
