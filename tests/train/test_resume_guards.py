@@ -8,6 +8,7 @@ import functools
 import os
 import shutil
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
-from paceline.errors import DataError, Suspended
+from paceline.errors import DataError, SaveError, Suspended
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
 from paceline.train.data.data_fingerprint import DataFingerprint
@@ -115,20 +116,40 @@ def test_checkpoint_rotation_keeps_existing_paths(tmp_path: Path, monkeypatch: p
     assert found == files | {"previous.pt": "old"}
 
 
-def test_open_logs_continue_and_other_writers_warn(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_open_logs_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for name in ("log.txt", "model.h5"):
-        Path(name).write_text("old")
+    Path("log.txt").write_text("old")
     guard = FileGuard(lambda *_: True, "now")
     with open("log.txt", "w") as log:
         log.write("header, ")
-        os.utime("model.h5", (0, 0))
         guard.close(continues=True)
         log.write("row")
     assert Path("log.txt").read_text() == "header, row"
-    assert "model.h5 was rewritten" in capsys.readouterr().err
+
+
+def write_in_thread() -> None:
+    with ThreadPoolExecutor() as pool:
+        pool.submit(Path("best.pt").write_text, "new")
+
+
+@pytest.mark.parametrize("write", [write_in_thread, lambda: os.system("echo new > best.pt")], ids=["thread", "shell"])
+def test_a_model_that_a_helper_rewrites_is_restored(
+    write: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("best.pt").write_text("old")
+    os.utime("best.pt", (1, 1))
+    with contextlib.closing(FileGuard(lambda *_: True, "now")) as guard:
+        guard.is_only_writer = True
+        write()
+    assert Path("best.pt").read_text() == "old"
+
+    monkeypatch.setattr("paceline.train.patches.file_writes.MAX_BACKUP_BYTES", 0)
+    guard = FileGuard(lambda *_: True, "now")
+    guard.is_only_writer = True
+    write()
+    with pytest.raises(SaveError, match=r"best\.pt was rewritten now"):
+        guard.end_replay()
 
 
 def test_one_warning_covers_all_kept_files(tmp_path, monkeypatch, capsys):

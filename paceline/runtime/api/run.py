@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import logging
 import os
 import secrets
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from paceline import job as jobs
 from paceline import signals
 from paceline.artifacts.live.terminal_output import MergedErrors
-from paceline.errors import JobError
+from paceline.errors import JobError, PacelineError
 from paceline.exchange.client.join_handshake import find_leader
 from paceline.job import Job
 from paceline.runtime.check.command.joining import join_check
@@ -181,12 +182,13 @@ def _join_ddp(
 def _supervise(assignment: Assignment, count: int) -> None:
     """Pass on the copies' output and this process's signals. Raise the error of the first copy that fails."""
     events, merged, ready = signals.EventQueue[int](), MergedErrors(), detach.ReadySignal()
+    run = _run_in_this_folder(assignment)
 
     with (
         events.listening(signal.SIGINT, signal.SIGINT),
         events.listening(signal.SIGTERM, signal.SIGTERM),
         socket_folder() as folder,
-        contextlib.closing(Copies(assignment, count, Path(folder), Path(folder), merged.show)) as copies,
+        contextlib.closing(Copies(assignment, count, Path(folder), Path(folder), merged.show, run=run)) as copies,
     ):
         while copies.is_running:
             if number := events.get(POLL_S):
@@ -196,6 +198,17 @@ def _supervise(assignment: Assignment, count: int) -> None:
                 ready.send()
     if copies.error is not None:
         raise copies.error
+
+
+def _run_in_this_folder(assignment: Assignment) -> Path | None:
+    """Return the run's folder if it was started where this machine works, whose copies then share the files."""
+    token = invitation.Invitation.read(assignment.invitation).token
+    for file in Path(assignment.job["runs"]).glob(f"*/{invitation.FILE}"):
+        with contextlib.suppress(OSError, ValueError, LookupError, PacelineError):  # It is another user's run.
+            started_in = json.loads(file.with_name("environment.json").read_bytes())["cwd"]
+            if started_in == os.getcwd() and invitation.Invitation.read(file.read_text().strip()).token == token:
+                return file.parent.absolute()
+    return None
 
 
 def _join_options(job: Job, machine: MachineOptions) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import os
 import sys
 from typing import NoReturn
 
-from paceline.errors import PacelineError, ScriptError, StopRequested, TrainError
+from paceline.errors import Interrupted, PacelineError, SaveError, ScriptError, StopRequested, Suspended, TrainError
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.out_of_memory import is_out_of_memory
@@ -17,6 +17,8 @@ from paceline.runtime.launch.script_restart import RestartableJoin
 from paceline.runtime.process.interpreter import FOLLOWER
 from paceline.runtime.program import preparation
 from paceline.runtime.program.channel import Channel
+from paceline.runtime.program.files import file_calls
+from paceline.runtime.program.files.supervised import cannot_keep
 from paceline.train import rng_state
 from paceline.train.worker import Joined
 
@@ -33,15 +35,43 @@ def join_program() -> Joined:
     if FOLLOWER not in os.environ:
         channel.claim()
     preparation.until_joined.close()
+    if file_calls.current is not None:
+        file_calls.current.on_joining()
     random_states, print_error = rng_state.states(), sys.excepthook
     joining = _ProgramJoin(channel)
     worker = begin(
         joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts, is_harmless=joining.is_harmless
     )
     joining.worker = worker
+    if file_calls.current is not None:
+        _connect_files(worker, file_calls.current)
     sys.excepthook = print_error  # The supervisor prints paceline's errors, and sets the exit code.
     rng_state.restore(random_states)
     return worker
+
+
+def _connect_files(worker: Joined, files: file_calls.FileCalls) -> None:
+    """Tell the program's files when it trains, and when it must no longer save a model."""
+    context = worker._context  # noqa: SLF001
+    state = context.state
+
+    def begin_training(*_: object) -> None:
+        if state.is_replaying:
+            return
+        try:
+            files.begin_training(continues=state.replay.position is not None)
+        except OSError as error:
+            raise SaveError(f"cannot put the program's files back: {error}", "free some space, and resume") from None
+
+    def raise_if_stopped() -> None:
+        """A script can catch the error that ends it, or save in a `finally` block."""
+        context.in_flight.raise_if_cut_short()
+        error = context.client.error
+        if isinstance(error, Suspended | Interrupted) and error.__traceback__ is not None:
+            raise error
+
+    worker._stepper.observers.append(begin_training)  # noqa: SLF001  # A loop may have no loader that paceline sees.
+    files.before_saving_model = raise_if_stopped
 
 
 class _ProgramJoin(RestartableJoin):
@@ -83,6 +113,12 @@ class _ProgramJoin(RestartableJoin):
 
     def _restart(self, error: RestartRequired, wait_s: float) -> NoReturn:
         self._channel.withdraw_end()
+        if file_calls.current is not None:
+            try:
+                file_calls.current.before_restart()
+            except OSError as problem:
+                self._channel.report_end(cannot_keep(problem))
+                os._exit(SaveError.exit_code)
         super()._restart(error, wait_s)
 
     def exit_with(self, error: PacelineError) -> None:

@@ -65,7 +65,7 @@ class LocalPrograms:
 
         assignment = Assignment(invited, jobs.to_table(job), is_local=True, options=self._options, check=self.check)
         private = Path(self._cleanup.enter_context(socket_folder()))
-        self.copies = Copies(assignment, self.count, private, folder / "log", show, host_of)
+        self.copies = Copies(assignment, self.count, private, folder / "log", show, host_of, run=folder)
         self._unstarted = folder, Invitation.read(invited)
 
     def poll(self, may_start: bool, has_trained: bool) -> PacelineError | None:

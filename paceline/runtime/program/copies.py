@@ -24,6 +24,7 @@ from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, S
 from paceline.runtime.process.interpreter import THREADS, hash_seed_variables, path_variables
 from paceline.runtime.program import channel, command, host_gpus, standby
 from paceline.runtime.program.channel import Assignment, Channel
+from paceline.runtime.program.files.supervised import ProgramFiles
 from paceline.runtime.program.output import ProgramOutput, secret_values
 
 logger = logging.getLogger(__name__)
@@ -113,6 +114,7 @@ class Copies:
         logs: The folder for the copies' output.
         show: Gets a copy's index and its new output. Empty output marks its end.
         host_of: Returns the network namespace of a copy, if it has one.
+        run: The run's folder, if the copies work where the run was started.
 
     Attributes:
         error: Why the first copy that did not finish has ended.
@@ -126,6 +128,7 @@ class Copies:
         logs: Path,
         show: Callable[[int, bytes], object],
         host_of: Callable[[int], str] = lambda _: "",
+        run: Path | None = None,
     ) -> None:
         self.error: PacelineError | None = None
         self._assignment, self._count, self._job = assignment, count, jobs.job(**assignment.job)
@@ -137,6 +140,10 @@ class Copies:
         self._signal = 0
         self._script = standby.script_of(command.resolve(self._job.command))
         command.warn_of_other_python(self._job.command)
+        self._files: ProgramFiles | None = None
+        if self._job.patch_torch and assignment.check is None:  # A check has its own sandbox.
+            ignored = [assignment.options.get(name, "") for name in ("stage_folder", "mirror")]
+            self._files = ProgramFiles(self._job, folder, run, assignment.is_local or run is None, ignored)
         self._start(0)
 
     @property
@@ -170,6 +177,8 @@ class Copies:
         for copies in (self._running, self._on_standby):
             while copies:
                 copies.popitem()[1].kill()
+        if self._files is not None:
+            self._files.close()
 
     def _on_exit(self, index: int, code: int, may_start: bool) -> None:
         copy = self._running.pop(index)
@@ -183,7 +192,11 @@ class Copies:
         commands = self._decisions.on_exit(index, code, time.monotonic())
         if Restart(index) in commands and may_start and self._job.when_lost == "restart":
             logger.warning("the program's training process was killed, perhaps for lack of memory; starting it again")
-            self._start(index)
+            try:
+                self._start(index)
+            except PacelineError as error:  # Its first lines would do harm.
+                self.error = self.error or error
+                self.send_signal(signal.SIGINT)
         else:
             self.error = self.error or self._error_of(copy, code, is_shown=not index)
             self._carry_out(commands)
@@ -221,6 +234,8 @@ class Copies:
                     self._on_standby[index] = self._spawn(index, standby_script=self._script)
 
     def _start(self, index: int) -> None:
+        if self._files is not None:
+            self._files.before_start(index)
         copy = self._on_standby.pop(index, None)
         if copy is not None and copy.poll() is None:
             standby.release(copy.channel.folder)
@@ -231,6 +246,8 @@ class Copies:
     def _spawn(self, index: int, standby_script: str | None = None) -> Copy:
         assignment = msgspec.structs.replace(self._assignment, index=index)
         link = Channel.create(self._folder / secrets.token_hex(4), assignment)
+        if self._files is not None:
+            self._files.place(index).write(link.folder)
         if not index:
             self.first = link
         if standby_script is not None:

@@ -1,6 +1,7 @@
 """Keep existing files while a script replays completed epochs, by sending its writes to a scratch folder.
 
-Redirecting is safer than restoring backups: it survives a kill, and never undoes another process's write.
+Redirecting is safer than restoring backups: it survives a kill, and never undoes another process's write. Only a
+script that starts a thread or a command, whose writes cannot be redirected, gets backups of its model files.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 import pkgutil
 import re
 import shutil
+import sys
 import tempfile
 import threading
 import weakref
@@ -19,11 +21,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from paceline.errors import SaveError
 from paceline.log import notice
 
 WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
 MODEL_SUFFIXES = (*WEIGHTS_SUFFIXES, ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")
 MAX_SCANNED = 5000
+MAX_BACKUP_BYTES = 4 << 30
 DURING_REPLAY = "while completed epochs replay"
 NUMBER = re.compile(r"-*\d+(?:\.\d+)?")
 
@@ -39,6 +43,9 @@ class FileGuard:
     """Protects the files that exist now from the calling thread, until `close`.
 
     `applies(path, is_text)` selects the files, and `when` ends the sentence of a warning.
+
+    Attributes:
+        is_only_writer: Whether no other worker trains meanwhile, so that a model file has no reason to change.
     """
 
     def __init__(self, applies: Callable[[str, bool], bool], when: str) -> None:
@@ -53,7 +60,9 @@ class FileGuard:
         self.new_paths: set[str] = set()
         """The files and folders that did not exist when the script first wrote them."""
         self._paths: list[str] = []
-        self._modified = {path: _modified_ns(path) for path in _model_files()}
+        self.is_only_writer = False
+        self._backups: dict[str, tuple[int | None, str]] | None = None
+        """Once the script has started a helper: each model file's time, and its copy or "" if there was no room."""
         with _lock:
             if not _guards:
                 _patch()
@@ -96,6 +105,36 @@ class FileGuard:
         self.created.add(self._paths[-1])
         return self._paths[-1]
 
+    def before_helper(self) -> None:
+        """Copy the model files, the newest first, because the script starts a thread or a command."""
+        if self._backups is not None or not self.is_only_writer:
+            return
+        self._backups = {}
+        room = min(MAX_BACKUP_BYTES, shutil.disk_usage(self._scratch.name).free // 2)
+        times = {path: _modified_ns(path) for path in _model_files() if path not in self.created}
+        for number, path in enumerate(sorted(times, key=lambda path: times[path] or 0, reverse=True)):
+            self._backups[path] = times[path], ""
+            with contextlib.suppress(OSError):
+                if self._applies(path, False) and (size := os.path.getsize(path)) <= room:
+                    room -= size
+                    self._backups[path] = times[path], shutil.copy2(path, f"{self._scratch.name}/backup-{number}")
+
+    def _restore_backups(self) -> list[str]:
+        """Undo what the script's helpers have written, and return the files for which that is impossible."""
+        lost = []
+        for path, (modified_ns, backup) in (self._backups or {}).items():
+            if _modified_ns(path) == modified_ns:
+                continue
+            if backup:
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                with contextlib.suppress(FileNotFoundError):  # It is kept, because another program may have written it.
+                    os.replace(path, f"{path}.replayed")
+                shutil.copy2(backup, path)
+                warn_of_kept_file(path, self._when)
+            else:
+                lost.append(path)
+        return lost
+
     def end_replay(self) -> None:
         """Close the guard, and drop the models that replayed epochs have added to a series such as best-3.pt.
 
@@ -111,7 +150,11 @@ class FileGuard:
                     notice(f"models that are saved under a new number or score {self._when} are not kept")
 
     def close(self, continues: bool = False) -> None:
-        """Stop protecting. If the script `continues`, files that it still has open, such as logs, become real."""
+        """Stop protecting. If the script `continues`, files that it still has open, such as logs, become real.
+
+        Raises:
+            SaveError: The script would continue, although one of its helpers has replaced a model for good.
+        """
         if self._is_closed:
             return
         self._is_closed = True
@@ -120,11 +163,7 @@ class FileGuard:
                 del _guards[self._thread]
             if not _guards:
                 _undo.close()
-        if changed := [path for path, before in self._modified.items() if _modified_ns(path) not in (before, None)]:
-            notice(
-                f"{changed[0]} was rewritten {self._when}, by a writer that paceline cannot intercept. If this script "
-                "wrote it, skip completed epochs with worker.epochs(n)"
-            )
+        lost = self._restore_backups()
         for stream, path in list(self.redirected.items()):
             if continues and not stream.closed and not path.endswith(MODEL_SUFFIXES):
                 stream.flush()
@@ -132,6 +171,9 @@ class FileGuard:
                     real.write(Path(stream.name).read_bytes())
                     os.dup2(real.fileno(), stream.fileno(), inheritable=False)
         self._scratch.cleanup()
+        if lost and continues:
+            what = f"{lost[0]} was rewritten {self._when}, by a thread or command, and was too large to keep"
+            raise SaveError(what, "skip the completed epochs with worker.epochs(n), or save in the script's own thread")
 
 
 def warn_of_kept_file(path: str | Path, when: str) -> None:
@@ -230,7 +272,25 @@ def _native(position: int) -> Function:
     return write
 
 
+def _start_helper(guard: FileGuard, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
+    # A daemon, such as a progress bar's, may be cut off at exit, so no script saves its model in one.
+    thread = next((each for each in args[:1] if isinstance(each, threading.Thread)), None)
+    if thread is None or not (thread.daemon or thread.name.startswith("paceline-")):
+        guard.before_helper()
+    return plain(*args, **kwargs)
+
+
+def _open_hdf5(
+    guard: FileGuard, plain: Function, /, file: Any, name: Any, mode: str = "r", *args: Any, **kwargs: Any
+) -> Any:
+    is_dropped = mode == "w" and guard.protects(name)
+    return plain(file, guard.scratch_path(name) if is_dropped else name, mode, *args, **kwargs)
+
+
 WRITERS: dict[str, Function] = {
+    "os.system": _start_helper,
+    "subprocess.Popen.__init__": _start_helper,
+    "threading.Thread.start": _start_helper,
     "builtins.open": _open,
     "io.open": _open,
     "tarfile.bltn_open": _open,
@@ -248,11 +308,12 @@ WRITERS: dict[str, Function] = {
 
 
 def _patch() -> None:
-    owners = {path: pkgutil.resolve_name(path.rpartition(".")[0]) for path in WRITERS}  # Import before patching.
+    writers = WRITERS | ({"h5py.File.__init__": _open_hdf5} if "h5py" in sys.modules else {})
+    owners = {path: pkgutil.resolve_name(path.rpartition(".")[0]) for path in writers}  # Import before patching.
     for path, owner in owners.items():
         name = path.rpartition(".")[2]
         if (plain := vars(owner).get(name)) is not None:
-            setattr(owner, name, _guarded(plain, WRITERS[path]))
+            setattr(owner, name, _guarded(plain, writers[path]))
             _undo.callback(setattr, owner, name, plain)
 
 

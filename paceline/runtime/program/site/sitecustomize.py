@@ -20,6 +20,9 @@ CHECK = "check"
 RANK = "rank"
 """As in `channel.py`."""
 
+FILES = "files"
+"""As in `files/place.py`."""
+
 STANDBY = "standby"
 """As in `standby.py`."""
 
@@ -161,6 +164,17 @@ def _fetch_settings_when_read() -> None:
     module.install()
 
 
+def _record_files(folder: str) -> None:
+    """This comes last, because what the script finds counts only from its start."""
+    try:
+        file_calls = importlib.import_module("paceline.runtime.program.files.file_calls")
+    except (ImportError, SyntaxError):  # A helper of the command may run in a Python without paceline.
+        return
+    watcher = ImportWatcher()
+    sys.meta_path.insert(0, watcher)
+    file_calls.start(folder, watcher.after_import, repeating={SEED: f"={os.environ[SEED].lstrip('=')}"})
+
+
 def _import_hidden_sitecustomize() -> None:
     """Run the environment's own module of this name, if it has one."""
     sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
@@ -179,3 +193,5 @@ if os.path.isdir(os.environ.get(FOLDER, "")):
     _import_hidden_sitecustomize()
     if os.path.exists(os.path.join(os.environ[FOLDER], STANDBY)):
         importlib.import_module("paceline.runtime.program.standby").import_and_wait(os.environ[FOLDER])
+    if os.path.exists(os.path.join(os.environ[FOLDER], FILES)):
+        _record_files(os.environ[FOLDER])
