@@ -11,8 +11,8 @@ import functools
 import gc
 import io
 import json
-import logging
 import os
+import re
 import sys
 import tempfile
 from pathlib import Path
@@ -30,6 +30,7 @@ from paceline.parallel.audit import gradients as audits
 from paceline.parallel.precision import apply_autocast
 from paceline.parallel.sharing import audit_schedule
 from paceline.runtime.process import fork_client
+from paceline.split_worker.same_result import trial_comparison
 from tests.corpus import outcomes, script
 from tests.corpus.__main__ import output_to, time_limit
 from tests.corpus.recipes import vision
@@ -82,13 +83,16 @@ def train(worker):
 
 
 def train_with_audits(worker):
-    """Make every audit that is due, and note each of its passes."""
+    """Make every audit and every comparison of the machines that is due, and count them."""
     audit_schedule.TIME_SHARE = 1e9
-    logger = logging.getLogger("paceline")
-    logger.addHandler(logging.FileHandler(Path(worker.args["folder"], "messages")))
-    with mock.patch.object(audits, "auditing", wraps=audits.auditing) as passes:
+    trial_comparison.TIME_SHARE = 1e9
+    with (
+        mock.patch.object(audits, "auditing", wraps=audits.auditing) as passes,
+        mock.patch.object(trial_comparison, "tolerance_for", wraps=audits.tolerance_for) as comparisons,
+    ):
         train(worker)
-    Path(worker.args["folder"], "passes").write_text(str(passes.call_count))
+    counts = f"{passes.call_count} trial passes, {comparisons.call_count} comparisons of the machines"
+    Path(worker.args["folder"], "passes").write_text(counts)
 
 
 def run_audits(recipe, way, folder):
@@ -104,8 +108,8 @@ def run_audits(recipe, way, folder):
         return True, f"refused: {error.what}"
     except (PacelineError, TimeoutError) as error:
         return False, str(error)
-    alarms = [line for line in (folder / "messages").read_text().splitlines() if "audit" in line]
-    return not alarms, alarms[0] if alarms else f"{(folder / 'passes').read_text()} passes of audits"
+    alarms = [line for line in (folder / "output").read_text().splitlines() if re.search("audit|unlike machine", line)]
+    return not alarms, alarms[0] if alarms else (folder / "passes").read_text()
 
 
 def run_check(recipe, folder):

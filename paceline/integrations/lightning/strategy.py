@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.distributed.nn import all_gather as all_gather_with_gradients
 
 from paceline.errors import DataError, ScriptError
+from paceline.integrations.lightning.decisions import follow_first_machine
 from paceline.integrations.lightning.evaluation import DividedEvaluation
 from paceline.integrations.lightning.hyperparameters import LayerHyperparameters
 from paceline.integrations.lightning.package import (
@@ -118,6 +119,8 @@ class PacelineStrategy(Strategy):
             if getattr(callback, "unfreeze_and_add_param_group", None) is BaseFinetuning.unfreeze_and_add_param_group:
                 callback.unfreeze_and_add_param_group = _unfreeze_by_identity
         if trainer.state.fn == "fit":
+            if self.worker.job.machines > 1:
+                follow_first_machine(trainer, self._lockstep)
             self._turns = StepsInTurn(trainer, self._lockstep)
             self._evaluation_turns.module = self.lightning_module
             self._progress = LightningProgress(trainer)
@@ -151,7 +154,7 @@ class PacelineStrategy(Strategy):
         if "dataloader_iter" in inspect.signature(self.lightning_module.training_step).parameters:
             what = "paceline cannot weight the batches that training_step(dataloader_iter) draws"
             raise ScriptError(what, "define training_step(batch, batch_idx)")
-        if trainer._val_check_time_interval is not None:
+        if trainer._val_check_time_interval is not None and not self.worker.job.backend.acts_as_one_process:
             what = "A val_check_interval in time would make the workers validate at different steps"
             raise ScriptError(what, "give a number of batches or a fraction of an epoch")
         if trainer.gradient_clip_val and not self.worker.job.patch_torch and self.world_size > 1:

@@ -58,8 +58,7 @@ class SameResult:
         shared.pass_check = self._passes
         shared.loss_record.is_on = True
         if self._job.command:  # The author of an unmodified program has never heard of our rules for its branches.
-            facts = likely_causes.gather(self._mesh, None)  # Machines that have diverged can no longer ask each other.
-            causes = [likely_causes.explain(facts[0], each, machine) for machine, each in enumerate(facts)]
+            causes = likely_causes.explain(self._mesh, self._job, None)  # After diverging, they cannot ask each other.
             self._mesh.on_divergence = functools.partial(self._on_divergence, shared, max(causes, key=len))
 
     def _on_divergence(self, shared: SharedModel, causes: str, error: ScriptError) -> None:
@@ -115,6 +114,5 @@ class SameResult:
         if self._job.on_mismatch == "warn":
             notice(what, topic=predicate)
             return
-        facts = likely_causes.gather(self._mesh, self._model)
-        causes = likely_causes.explain(facts[0], facts[rank], self._mesh.machines[rank]) or UNKNOWN_CAUSE
+        causes = likely_causes.explain(self._mesh, self._job, self._model)[rank] or UNKNOWN_CAUSE
         self._mesh.on_finding(Finding(f"{what}. {causes}", fix, last_right_step))

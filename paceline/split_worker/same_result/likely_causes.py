@@ -14,13 +14,16 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import msgspec
 import xxhash
-from msgspec import Struct
 from torch import nn
 
-from paceline.parallel.mesh import RankMesh
+from paceline.job import Job
+from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.script_code import is_entered, is_script
 from paceline.train.checks.process_setup import describe_setup
+
+TOPIC = "facts"
 
 MAX_NAMED = 4
 MAX_ITEMS = 200
@@ -37,7 +40,7 @@ OWN_TO_MACHINE = re.compile(r"rank|pid|process|main|device|thread|time|loss", re
 """The names of variables that differ between machines anyway, or only as a result."""
 
 
-class Facts(Struct):
+class Facts(msgspec.Struct):
     """What one machine's program may have depended on. It holds no text of a variable, which might be a secret.
 
     Attributes:
@@ -52,15 +55,24 @@ class Facts(Struct):
     versions: dict[str, str]
 
 
-def gather(mesh: RankMesh, model: nn.Module | None) -> list[Facts]:
-    """Return the facts of each rank, which include the attributes of any `model`. All machines call this."""
-    return mesh.all_gather("the differences between the machines", _collect(model), Facts)
+def explain(mesh: LinkMesh, job: Job, model: nn.Module | None) -> list[str]:
+    """Return for each rank a sentence on how it differs from the leader, or "". All machines call this.
 
+    The leader's facts stay with it, because even the hash of a secret must not reach a host.
 
-def explain(first: Facts, other: Facts, machine: int) -> str:
-    """Return a sentence on how the `other` machine differs from the first, or "" if nothing is known to."""
-    found = list(differences(first, other))
-    return f"On machine {machine}, {', '.join(found[:MAX_NAMED])}" if found else ""
+    Args:
+        model: If it is given, its attributes are compared too.
+    """
+    own = _collect(model, reads_environment=not job.hosts)  # A host fetches each variable that is read there.
+    sentences = [""]
+    if mesh.is_leader:
+        for peer in mesh.peers:
+            found = list(differences(own, msgspec.msgpack.decode(mesh.take(peer, TOPIC), type=Facts)))
+            sentences.append(f"On machine {mesh.machines[peer]}, {', '.join(found[:MAX_NAMED])}" if found else "")
+    else:
+        mesh.post(0, TOPIC, msgspec.msgpack.encode(own))
+    shared: list[str] = mesh.broadcast(sentences, name="the differences between the machines")
+    return shared
 
 
 def differences(first: Facts, other: Facts) -> Iterator[str]:
@@ -86,14 +98,15 @@ def differences(first: Facts, other: Facts) -> Iterator[str]:
             yield f"{name} has version {other.versions[name]} instead of {version}"
 
 
-def _collect(model: nn.Module | None) -> Facts:
+def _collect(model: nn.Module | None, reads_environment: bool) -> Facts:
     words = _named_words()
     settings = dict(_program_settings())
     for path, module in () if model is None else model.named_modules():
         settings.update(_numbers(f"model.{path}".rstrip("."), vars(module), MAX_DEPTH - 1))
+    variables = [word for word in words if word in os.environ] if reads_environment else []
     return Facts(
         files={word: _hash_file(word) for word in words if os.path.isfile(word) and os.access(word, os.R_OK)},
-        environment={word: xxhash.xxh32_hexdigest(os.environb[word.encode()]) for word in words if word in os.environ},
+        environment={word: xxhash.xxh32_hexdigest(os.fsencode(os.environ[word])) for word in variables},
         settings=settings,
         versions=describe_setup(None).versions,
     )
