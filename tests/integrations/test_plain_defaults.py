@@ -1,11 +1,15 @@
 """Without settings, `paceline run` gives a program the seed, the order and the batch of its plain command."""
 
+import itertools
 import os
 import tomllib
 
+import accelerate
 import pytest
 import torch
 
+import paceline
+from paceline.integrations.huggingface import Accelerator
 from tests.support.terminals import Terminal, execute
 
 pytestmark = pytest.mark.timeout(900)
@@ -197,3 +201,22 @@ def test_trainer_keeps_the_batch_of_a_host_with_two_gpus(tmp_path):
     (tmp_path / "train.py").write_text(ON_TWO_GPUS)
     expected = weights_after(tmp_path, "python train.py plain")
     assert_same(weights_after(tmp_path, f"env CUDA_VISIBLE_DEVICES=0,1 {RUN} -- train.py"), expected)
+
+
+def cycle_batches(worker=None):
+    accelerator = Accelerator(worker, cpu=True) if worker else accelerate.Accelerator(cpu=True)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    loader = torch.utils.data.DataLoader(torch.randn(10, 4), 4)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    for rows in itertools.islice(itertools.cycle(loader), 8):
+        accelerator.backward(model(rows).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    return model
+
+
+def test_machines_train_on_cached_batches_as_one_process_does_without_a_warning(tmp_path, capfd):
+    run = paceline.launch(cycle_batches, machines=2, shares="1,1", threads=1, runs=str(tmp_path))
+    assert "itertools.cycle" not in capfd.readouterr().err
+    assert_same(dict(run.weights()), dict(cycle_batches().state_dict()))

@@ -1,4 +1,4 @@
-"""Only `machines`, `workers` and `ddp` choose the mode of `paceline run`."""
+"""Only `machines`, `workers` and `ddp` choose the mode of `paceline run`. It also chooses the seed."""
 
 import re
 import shlex
@@ -10,6 +10,7 @@ from paceline.artifacts.run import make_folder
 from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.run import _job
 from paceline.errors import JobError
+from paceline.runtime.api.run import _with_seed
 from paceline.runtime.launch import modes
 
 
@@ -94,3 +95,11 @@ def test_a_stored_run_keeps_its_mode_and_its_settings(tmp_path):
     modes.check(job_of("", resume=of_machines), of_machines)
     with pytest.raises(JobError, match="when = asp needs workers"):
         modes.check(job_of("--when asp", resume=of_machines), of_machines)
+
+
+def test_a_program_gets_a_new_seed_unless_it_is_given_one_or_continues_a_run(tmp_path):
+    job = job_of(f"--runs {tmp_path}")
+    seeded = [_with_seed(job, continued=None) for _ in range(3)]
+    assert len({each.seed for each in seeded}) > 1
+    assert _with_seed(job_of("--seed 0"), continued=None).seed == 0
+    assert _with_seed(job, continued=make_folder(seeded[0])).seed == seeded[0].seed

@@ -77,7 +77,8 @@ class TrainingLoader(ShardedLoader):
         if self.pending:
             self._lockstep.begin_batch(self.pending.popleft())
         elif self._is_exhausted:
-            notice(CACHED)
+            if self._lockstep.world > 1:  # Only an average among workers weights a batch by its size.
+                notice(CACHED)
             self._lockstep.begin_batch(BatchInfo())
         elif not self._passes and self._lockstep.world > 1:
             notice(BYPASSED)
