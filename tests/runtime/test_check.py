@@ -50,7 +50,7 @@ def test_a_planted_fault_is_located(traits: list[str], comparison: str, step: in
 
 def test_a_correct_script_agrees_and_keeps_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    files = dict.fromkeys(["model.pt", "model.safetensors"], b"trained")
+    files = dict.fromkeys(["model.pt", "model.safetensors", "notes.txt", "log.csv", "old.json"], b"trained")
     for name, content in files.items():
         Path(name).write_bytes(content)
     report = checked("batch norm", "adam", "clip", "padding", "weighted", "saves", accumulate=2, via="allreduce")

@@ -27,6 +27,7 @@ PROGRAMS = {
     "through a link": "Path('link').write_text('new'); os.remove('link'); os.symlink('out', 'link')",
     "empty file": "sqlite3.connect('empty').execute('create table t (a)')",
     "remove": "os.remove('log'); assert not os.path.exists('log'); open('log', 'x').close()",
+    "shell": "os.system('rm -r out link log'); os.remove('empty', dir_fd=os.open('.', os.O_RDONLY))",
     "start afresh": """
         shutil.rmtree('out')
         assert 'out' not in os.listdir()
@@ -62,12 +63,13 @@ def contents(folder):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_sees_its_writes_and_the_user_does_not(tmp_path, name):
+def test_a_program_sees_its_writes_and_the_user_does_not(tmp_path, name, monkeypatch):
     project = tmp_path / "project"
     (project / "out/checkpoint-1").mkdir(parents=True)
     for file, text in {"log": "old", "empty": "", "out/checkpoint-1/model": "trained"}.items():
         (project / file).write_text(text)
     (project / "link").symlink_to("log")
+    monkeypatch.chdir(project)
     before = contents(project)
     with sandbox_folder(tmp_path / "sandbox") as folder:
         source = PRELUDE + textwrap.dedent(PROGRAMS[name])

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import os
+import subprocess
 from collections import namedtuple
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -66,5 +68,9 @@ def train(worker: Any) -> None:
         if "saves" in traits:
             torch.save(model.state_dict(), "model.pt")
             save_file(model.state_dict(), "model.safetensors")
+            Path("notes.txt").unlink(missing_ok=True)
+            with open("log.csv", "a") as log:
+                print("epoch", file=log)
+            subprocess.run(["rm", "-f", "old.json"], check=True, timeout=60)
         if "raises" in traits:
             raise ValueError("no validation set")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
+import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +21,7 @@ from paceline.errors import Interrupted, JobError, PacelineError, ScriptError, S
 from paceline.job import Job
 from paceline.log import PREFIX
 from paceline.model.float32 import full_precision
+from paceline.runtime.check.command.sandbox import NATIVE_WRITERS, Sandbox, sandbox_folder
 from paceline.runtime.check.differences import changed_setting, first_difference
 from paceline.runtime.check.recorder import Recorder
 from paceline.runtime.check.reference import GlobalBatchReference, LibraryReference, Reference
@@ -28,7 +31,6 @@ from paceline.runtime.launch.launcher import Launcher
 from paceline.runtime.script import pickling
 from paceline.runtime.script.loading import Script, TrainFunction, load, parse, verify
 from paceline.train.data.epoch_order import digest
-from paceline.train.patches.file_writes import FileGuard
 from paceline.train.worker import Worker
 
 Role = Callable[[TrainFunction, Worker], None]
@@ -40,6 +42,7 @@ KEPT = (
 APPROXIMATE = ("when", "via", "every", "outer", "merge", "codec", "codec_down", "autotune", "precision")
 """Settings that are meant to change the result."""
 
+SANDBOX = "sandbox"
 NEVER = 10**9
 REFERENCE_TIMEOUT_S = 86_400.0
 
@@ -103,7 +106,8 @@ class _Check:
             what = f"{self._job.script or 'the train function'} made no update"
             raise ScriptError(what, "call worker.prepare(), and step the optimizer that it returns")
         self._start = self._trace.read("start")
-        resume = self._attempt(self._resume)
+        with self._fresh_files():
+            resume = self._attempt(self._resume)
         if resume.cause == UNREPEATABLE:
             report.findings["repeat"] = resume  # Every other comparison would differ for the same reason.
             return report
@@ -189,12 +193,18 @@ class _Check:
         script = Script(path=self._script.path, pickled=pickling.dumps(entry, {}, ()))
         job = jobs.job(self._job, name=resume.name if resume else name, **settings)
         try:
-            Launcher(job, script, [self._script.file, *job.argv], progress=False, resume=resume).run()
+            with self._fresh_files():
+                Launcher(job, script, [self._script.file, *job.argv], progress=False, resume=resume).run()
         finally:
             for log in sorted(Path(job.runs, job.name, "log").glob("*")) if name in ("workers", "resumed") else ():
                 lines = log.read_text(errors="replace").splitlines()
                 warnings = [line.removeprefix(PREFIX) for line in lines if line.startswith(PREFIX)]
                 self._report.warnings = list(dict.fromkeys(self._report.warnings + warnings))
+
+    def _fresh_files(self) -> contextlib.AbstractContextManager[object]:
+        """Undo on exit what the script has written. Inside such a block, a run finds the files of the one before."""
+        folder = self._scratch / SANDBOX
+        return contextlib.nullcontext() if folder.exists() else sandbox_folder(folder)
 
     def _attempt(self, compare: Callable[[], Any]) -> Any:
         """Return the result of `compare`, or a finding if one of its runs fails."""
@@ -209,11 +219,15 @@ class _Check:
 
 def _enter(role: Role, script: Script, scratch: str, worker: Worker) -> None:
     """Run in a launched process. A few steps of training must not replace the user's trained models."""
-    guard = FileGuard(lambda path, _: not path.startswith(scratch), "during the check")
-    with contextlib.closing(guard):
-        train = load(script)
-        with full_precision(torch.accelerator.current_accelerator() or torch.device("cpu")):
-            role(train, worker)
+    sandbox = Sandbox(os.path.join(scratch, SANDBOX), [scratch])
+    sandbox.install()
+    for module in NATIVE_WRITERS:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(module)
+            sandbox.patch_library(module)
+    train = load(script)
+    with full_precision(torch.accelerator.current_accelerator() or torch.device("cpu")):
+        role(train, worker)
 
 
 def _compare_runs(expected: Trace, found: Trace, steps: list[int]) -> Finding | None:

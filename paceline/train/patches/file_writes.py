@@ -66,7 +66,7 @@ class FileGuard:
         with _lock:
             if not _guards:
                 _patch()
-            _guards.setdefault(self._thread, self)  # The guard of `paceline check` outlasts a replay.
+            _guards.setdefault(self._thread, self)
 
     def protects(self, file: Any, is_text: bool = False) -> bool:
         """Return whether a write to `file` must be dropped."""

@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from paceline.runtime.check.command.file_links import restoring_deleted_files
+
 JOURNAL = "new-files"
 SYSTEM_FOLDERS = ("/dev", "/proc", "/sys")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
@@ -105,7 +107,7 @@ class Sandbox:
 
     def _is_original(self, path: str) -> bool:
         """Return whether this file or folder was there before the run."""
-        if self._is_own(path) or not os.path.lexists(path):
+        if self._is_own(path) or not os.path.lexists(path) or Path(path).is_socket():
             return False
         with contextlib.suppress(FileNotFoundError), open(os.path.join(self._folder, JOURNAL), "rb") as journal:
             journal.seek(start := self._journal_bytes)
@@ -292,11 +294,12 @@ def sandbox_folder(folder: Path) -> Iterator[Path]:
     """Create the folder of one run's sandboxes. Leave the block once its processes have ended."""
     folder.mkdir(parents=True)
     began_ns = folder.stat().st_mtime_ns  # File times lag behind time.time_ns().
-    try:
-        yield folder
-    finally:
-        _remove_new_files(folder, began_ns)
-        shutil.rmtree(folder, ignore_errors=True)
+    with restoring_deleted_files(folder):
+        try:
+            yield folder
+        finally:
+            _remove_new_files(folder, began_ns)
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _remove_new_files(folder: Path, began_ns: int) -> None:
