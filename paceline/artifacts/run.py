@@ -73,13 +73,12 @@ class Run:
 
         Returns:
             A state dict without the prefixes of wrappers such as `torch.compile`. If several models were trained, the
-                keys start with "0.", "1." and so on. `load_into` handles both cases.
+                keys start with "0.", "1." and so on. `load_into` handles both cases. It also loads the rows of sparse
+                tables, which are not in this dict.
         """
-        from paceline.model.serialization.weights_file import load_weights, warn_if_incomplete
+        from paceline.model.serialization.weights_file import load_weights
 
-        weights = load_weights(path := self.folder / "model.safetensors")
-        warn_if_incomplete(path)
-        return weights
+        return load_weights(self.folder / "model.safetensors")
 
     def load_into(self, *models: torch.nn.Module) -> None:
         """Load the final weights into models, which may be wrapped by `torch.compile` or `DataParallel`.
@@ -89,17 +88,22 @@ class Run:
 
         Raises:
             RuntimeError: The models do not match the weights.
+            ModelError: The run folder lacks a trained value.
         """
         from torch.nn import ModuleList
 
-        from paceline.model.serialization.weights_file import bare_names, load_weights, omitted_digests
+        from paceline.model.serialization import table_files, weights_file
         from paceline.model.tensor_hashes import digest_of
 
         model = models[0] if len(models) == 1 else ModuleList(models)
-        own = {bare: name for name, bare in bare_names(model).items()}
+        own = {bare: name for name, bare in weights_file.bare_names(model).items()}
         path = self.folder / "model.safetensors"
-        weights = {own.get(name, name): value for name, value in load_weights(path).items()}
-        omitted = {own.get(name, name): digest for name, digest in omitted_digests(path).items()}
+        weights_file.check_complete(path)
+        stored = weights_file.load_weights(path)
+        if prefixes := weights_file.stored_table_prefixes(path) or weights_file.table_prefixes(model):
+            stored |= table_files.table_weights(self.folder / "tables", prefixes, self.job.shards)
+        weights = {own.get(name, name): value for name, value in stored.items()}
+        omitted = {own.get(name, name): digest for name, digest in weights_file.omitted_digests(path).items()}
         if omitted:
             state = model.state_dict()
             wrong = state.keys() ^ {*weights, *omitted}

@@ -57,6 +57,9 @@ def test_a_finished_run_opens_whole(release, tmp_path):
     assert (run.job.shards, run.job.args) == (2, {"table": True})
     assert cli.run(["export", str(run.folder), str(tmp_path / "out.safetensors")]) == 0
     assert torch.equal(load_file(tmp_path / "out.safetensors")["1.weight"], found["1.weight"])
+    assert torch.equal(load_file(tmp_path / "out.safetensors")["rows.rows"], rows)
+    run.load_into(model := torch.nn.Sequential(paceline.nn.Embedding(7, 3, name="rows"), torch.nn.Linear(3, 1)))
+    assert torch.equal(model[0](found["ids"]), rows)
     assert cli.run(["show", str(run.folder)]) == cli.run(["hardware", str(runs / "profile.toml")]) == 0
     recorded = json.loads((runs / "metrics.json").read_text())
     for metrics in (run.metrics, paceline.launch(record.train, runs=tmp_path).metrics):

@@ -10,10 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline.nn as pnn
+from paceline.artifacts.export import export
 from paceline.errors import ModelError, NonFiniteError
 from paceline.exchange.servers.sparse_tables import MAX_UNUSED_PREFETCHES, RowRequests
 from paceline.model.sparse.table_shard import initial_rows
@@ -114,6 +116,54 @@ def test_two_workers_equal_one_process(tmp_path: Path, rule: str, job: dict[str,
         torch.testing.assert_close(seen["line"], expected.line.weight.detach(), rtol=1e-12, atol=1e-12)
         ids, rows = run.table("one")
         torch.testing.assert_close(rows, expected.one.weight.detach()[ids], rtol=1e-12, atol=1e-12)
+
+
+def named() -> Bags:
+    """One table has a name of its own, which is not its place in the model."""
+    return Bags(pnn.Embedding(ROWS, DIM, dtype=torch.float64, name="words"), ours(None).bag)
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+def test_every_way_to_save_a_model_holds_its_tables(tmp_path: Path, servers: int) -> None:
+    ids, _ = data().tensors
+    seen: dict[str, Any] = {}
+
+    def fit(worker: Any) -> None:
+        model = named()
+        optimizer = torch.optim.SGD(model.line.parameters(), lr=0.1)
+        model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(data(), batch_size=4))
+        untrained = copy.deepcopy(model.state_dict())
+        for step, (batch, y) in enumerate(loader, 1):
+            (model(batch) - y).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            with torch.no_grad():
+                seen[f"step {step}"] = model(ids)
+        seen["state"] = model.state_dict()
+        worker.save(tmp_path / "own.safetensors")
+        model.load_state_dict(seen["state"])
+        with pytest.raises(ModelError, match="cannot change its rows"):
+            model.load_state_dict(untrained | {key: seen["state"][key] for key in ("line.weight", "line.bias")})
+
+    def assert_loads(state: dict[str, Any], step: int) -> None:
+        (model := named()).load_state_dict(state)
+        torch.testing.assert_close(model(ids), seen[f"step {step}"], rtol=0, atol=0)
+
+    run = launch_threads(fit, workers=1, servers=servers, save_every=8, runs=str(tmp_path))
+    out = tmp_path / "out.safetensors"
+    export(run.folder, out)
+    run.load_into(loaded := named())
+    for state in (seen["state"], loaded.state_dict(), load_file(out), load_file(tmp_path / "own.safetensors")):
+        assert_loads(state, 12)
+    with pytest.raises(RuntimeError, match=r"Missing key.*one\.rows"):
+        named().load_state_dict(run.weights())
+
+    (run.folder / f"tables/words.{servers - 1}.safetensors").unlink()
+    with pytest.raises(ModelError, match="trained rows of table words"):
+        export(run.folder, out)
+    (run.folder / "model.safetensors").unlink()
+    assert export(run.folder, out) == "the checkpoint of update 8"
+    assert_loads(load_file(out), 8)
 
 
 @pytest.mark.parametrize("when", ["asp", "ssp:2", "quorum:1"])

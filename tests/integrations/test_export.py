@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader, default_collate
 from transformers import AutoModelForCausalLM
 
-from paceline.artifacts.export import export
+from paceline.artifacts.export import EXTRA_FILE, export
 from paceline.errors import ModelError
 from paceline.runtime.launch.threads import launch_threads
 from tests.integrations.scripts import gpt, rows
@@ -48,6 +48,16 @@ def test_full_model(is_nested: bool, tmp_path: Path) -> None:
     assert loaded.lm_head.weight is loaded.transformer.wte.weight
     export(run, tmp_path / "plain.safetensors")
     assert len(load_file(tmp_path / "plain.safetensors")) == len(model.state_dict())
+
+
+def test_what_is_outside_the_model_goes_into_a_second_file(tmp_path: Path) -> None:
+    model, head = gpt(), torch.nn.BatchNorm1d(2)
+    run = trained(model, tmp_path, torch.nn.ModuleDict({"body": model, "head": head}))
+    assert EXTRA_FILE in export(run, tmp_path / "out")
+    torch.testing.assert_close(load_file(tmp_path / "out" / EXTRA_FILE), head.state_dict(prefix="head."))
+
+    export(trained(gpt(), tmp_path), tmp_path / "out")
+    assert not (tmp_path / "out" / EXTRA_FILE).exists()
 
 
 @pytest.mark.parametrize(

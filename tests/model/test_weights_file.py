@@ -14,7 +14,7 @@ from torch import nn
 
 from paceline.artifacts.export import export
 from paceline.artifacts.run import Run
-from paceline.errors import SaveError
+from paceline.errors import ModelError, SaveError
 from paceline.model.layout import ITEMSIZES
 from paceline.model.serialization.weights_file import load_weights, save_weights
 from paceline.model.tensor_bytes import dtype_of
@@ -144,14 +144,35 @@ def test_worker_save_writes_a_file_that_other_tools_load(tmp_path: Path) -> None
         assert file.stat().st_mode == (run.folder / "job.toml").stat().st_mode
 
 
-def test_unsupported_extra_state_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    class Strange(nn.Linear):
-        def get_extra_state(self) -> Any:
-            return {1: object()}
+class WithExtraState(nn.Linear):
+    def __init__(self, state: Any) -> None:
+        super().__init__(1, 1)
+        self.state = state
 
-    save_weights(Strange(1, 1), tmp_path / "w", 0)
-    assert set(load_weights(tmp_path / "w")) == {"weight", "bias"}
-    assert "w leaves out _extra_state: a dict is neither" in capsys.readouterr().err
+    def get_extra_state(self) -> Any:
+        return self.state
+
+    def set_extra_state(self, state: Any) -> None:
+        self.state = state
+
+
+def test_extra_state_is_loaded_and_exported_or_named_in_an_error(tmp_path: Path) -> None:
+    out, loaded = tmp_path / "out.safetensors", WithExtraState(None)
+    save_weights(WithExtraState({"count": 3}), tmp_path / "model.safetensors", 0)
+    export(tmp_path, out)
+    assert safe_open(out, "pt").metadata()["_extra_state"] == '{"count": 3}'
+
+    save_weights(WithExtraState({1: torch.arange(3.0)}), tmp_path / "model.safetensors", 0)
+    Run(tmp_path).load_into(loaded)
+    torch.testing.assert_close(loaded.state, {1: torch.arange(3.0)})
+    with pytest.raises(ModelError, match="_extra_state is a dict beyond JSON"):
+        export(tmp_path, out)
+
+    save_weights(WithExtraState({1: object()}), tmp_path / "model.safetensors", 0)
+    assert set(Run(tmp_path).weights()) == {"weight", "bias"}
+    for load in (lambda: export(tmp_path, out), lambda: Run(tmp_path).load_into(loaded)):
+        with pytest.raises(ModelError, match="the saved weights lack _extra_state"):
+            load()
 
 
 def test_a_failed_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

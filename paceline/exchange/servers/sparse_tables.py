@@ -27,6 +27,9 @@ CACHED_ROWS = 1_000_000
 MAX_UNUSED_PREFETCHES = 8
 """Prefetching stops after this many consecutive prefetches were not used."""
 
+FETCH_BYTES = 32 << 20
+"""A whole table is fetched in parts of this size."""
+
 Rows = tuple[np.ndarray, Tensor]
 """Row ids [n] and their weights or gradients [n, dim]."""
 
@@ -50,6 +53,12 @@ class RowRequests:
             numbers.append(self._count)
             self._client.send_to_server(shard, m.PullRows(self._count, table, after), (ids.data,))
         return numbers
+
+    def list_ids(self, table: int, shard: int, after: int) -> int:
+        """Ask a shard for the ids of its updated rows. Returns the request's number, for `wait`."""
+        self._count += 1
+        self._client.send_to_server(shard, m.PullRows(self._count, table, after, lists_ids=True), ())
+        return self._count
 
     def wait(self, requests: Sequence[int]) -> list[memoryview]:
         """Wait for the answers to these pulls."""
@@ -120,8 +129,22 @@ class RemoteRows:
         """The rows [n, dim] of `ids` [n], ascending, at the worker's version or newer (or within the staleness)."""
         return self._client.retry(lambda: self._read(ids))
 
+    def trained(self) -> Rows:
+        """All rows that have been updated, by ascending id, at the worker's version or newer."""
+        return self._client.retry(self._read_trained)
+
     def drop_prefetches(self) -> None:
         self._prefetches.clear()
+
+    def _read_trained(self) -> Rows:
+        version = self._version()
+        requests = [self._requests.list_ids(self._index, shard, version) for shard in range(self._shards)]
+        ids = np.sort(np.concatenate([np.frombuffer(each, np.int64) for each in self._requests.wait(requests)]))
+        rows = torch.empty((len(ids), self._spec.dim), dtype=dtype_of(self._spec.dtype), device="cpu")
+        count = max(1, FETCH_BYTES // (self._spec.dim * rows.element_size()))
+        for start in range(0, len(ids), count):
+            rows[start : start + count] = self._request(ids[start : start + count], version).wait()
+        return ids, rows
 
     def _read(self, ids: np.ndarray) -> Tensor:
         version = self._version()
@@ -148,7 +171,7 @@ class RemoteRows:
     def __reduce__(self) -> Any:
         raise ModelError(
             f"table {self._spec.name} lives on the run's servers and cannot be pickled",
-            "save model.state_dict(); the run saves its tables",
+            "save model.state_dict(), which has its rows",
         )
 
     def _pop_prefetch(self, ids: np.ndarray, version: int) -> Prefetch | None:

@@ -21,13 +21,15 @@ class Pretrained(Struct, frozen=True):
     """The contents of an exported folder, or the `problem` that prevents the export.
 
     `configs` maps file names to JSON text. `weights` maps file names to tensor names, and each of those to its name in
-    the run's weights. `omitted` lists the trained parameters that are in no file.
+    the run's weights. `omitted` lists the trained parameters that are in none of those files, and `others` whatever
+    else may change in training, such as the buffers and the frozen parameters outside the Hugging Face model.
     """
 
     configs: dict[str, str] = {}
     weights: dict[str, dict[str, str]] = {}
     omitted: list[str] = []
     problem: str = ""
+    others: list[str] = []
 
 
 def describe_pretrained(model: nn.Module) -> Pretrained | None:
@@ -47,7 +49,14 @@ def describe_pretrained(model: nn.Module) -> Pretrained | None:
     except Exception as error:  # A model that cannot be exported must still train. The export reports the reason.
         return Pretrained(problem=f"{type(error).__name__}: {error}")
     inside = set(inner.parameters())
-    return Pretrained(configs, weights, [n for n, p in model.named_parameters() if p.requires_grad and p not in inside])
+    omitted = [
+        names.get(key, key) for key, each in model.named_parameters() if each.requires_grad and each not in inside
+    ]
+    # An adapter's files lack the running statistics of its base, which change although its parameters are frozen.
+    norms = tuple(f"{path}." for path, each in model.named_modules() if getattr(each, "track_running_stats", False))
+    covered = {*omitted, *(name for keys in weights.values() for name in keys.values())}
+    others = [bare for key, bare in names.items() if not key.startswith(prefix) or key.startswith(norms)]
+    return Pretrained(configs, weights, omitted, others=[name for name in others if name not in covered])
 
 
 def _outermost(module: nn.Module, kinds: tuple[type, ...], prefix: str) -> Iterator[tuple[Any, str]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +11,7 @@ from torch import Tensor
 
 from paceline.errors import ModelError, SaveError, nearest
 from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors
+from paceline.model.sparse.embedding import IDS, ROWS
 from paceline.model.sparse.table_shard import TableShard
 
 FORMAT_VERSION = 1
@@ -31,17 +32,47 @@ def save_tables(tables: Sequence[TableShard], folder: Path, shard: int) -> None:
         raise SaveError(what, fix)
 
 
-def load_table(folder: Path, name: str) -> tuple[np.ndarray, Tensor]:
+def load_table(folder: Path, name: str, count: int | None = None) -> tuple[np.ndarray, Tensor]:
     """Return a table's updated ids [n], ascending, and their rows [n, dim], from all shards. Raises ModelError for an
-    unknown table, and SaveError for a newer format."""
+    unknown table, and SaveError for a newer format. With `count`, only so many shards are read."""
     from safetensors import safe_open
 
-    files = {path: path.name.removesuffix(".safetensors").rpartition(".")[0] for path in folder.glob("*.safetensors")}
+    files = _table_of_each_file(folder)
     if name not in files.values():
         raise ModelError(f"the run has no table {name!r}", nearest(name, sorted(set(files.values()))))
     shards = {path: safe_open(path, framework="pt") for path in sorted(files) if files[path] == name}
+    shards = {path: file for path, file in shards.items() if count is None or int(path.suffixes[-2][1:]) < count}
     for path, file in shards.items():
         check_format(path, file.metadata(), FORMAT_VERSION)
     ids, rows = (torch.cat([file.get_tensor(key) for file in shards.values()]) for key in ("ids", "rows"))
     order = torch.argsort(ids)
     return ids[order].numpy(), rows[order]
+
+
+def table_names(folder: Path) -> list[str]:
+    """Return the names of the tables that have files in `folder`."""
+    return sorted(set(_table_of_each_file(folder).values()))
+
+
+def table_weights(folder: Path, prefixes: Mapping[str, str], shards: int) -> dict[str, Tensor]:
+    """Return the state dict entries of the tables that `prefixes` maps to. Raises ModelError and SaveError.
+
+    Args:
+        shards: The run's number of servers. Further files are from before a resume with fewer of them.
+    """
+    weights = {}
+    for prefix, name in prefixes.items():
+        for path in (folder / f"{name}.{shard}.safetensors" for shard in range(shards)):
+            if not path.exists():
+                what = f"the run lacks {path}, which has trained rows of table {name}"
+                raise ModelError(
+                    what, "copy it there from that server's machine, and build the model as the script did"
+                )
+        ids, rows = load_table(folder, name, shards)
+        weights[prefix + IDS] = torch.from_numpy(ids)
+        weights[prefix + ROWS] = rows
+    return weights
+
+
+def _table_of_each_file(folder: Path) -> dict[Path, str]:
+    return {path: path.name.removesuffix(".safetensors").rpartition(".")[0] for path in folder.glob("*.safetensors")}

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
-import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,14 +12,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paceline.errors import ModelError, SaveError
 from paceline.model.deferred import address_of, deferred
-from paceline.model.serialization import tensor_writer
+from paceline.model.serialization import state_dicts, tensor_writer
 from paceline.model.serialization.base_weights import References, ReferringReader
 from paceline.model.serialization.frozen_archive import extend_archive
 from paceline.model.serialization.tensor_file import FORMAT_KEY, check_format, save_tensors, write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.tensor_writer import Destination
-from paceline.model.tensor_bytes import dtype_name, dtype_of
+from paceline.model.sparse.embedding import IDS, ROWS, Embedding, find_embeddings, without_rows
+from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of
 from paceline.model.tensor_hashes import digest_of
 from paceline.torch_private import own_modules
 
@@ -28,18 +30,28 @@ FORMAT_VERSION = 1
 REFERRING_VERSION = 2
 """The version of a file that leaves frozen tensors to the pretrained model's files."""
 
+TABLE_PLACE = "tables/"
+
 
 def save_weights(
     model: nn.Module, path: Destination, version: int, archived: Mapping[str, str] | None = None, upload: bool = False
 ) -> None:
-    """Write the model's state dict atomically, including extra state that JSON can hold. Raises SaveError.
+    """Write the model's state dict atomically, including extra state. Raises SaveError.
 
     `archived` has the digests of the run's frozen-weight archive, which becomes the file if possible. A file for
     `upload` leaves out archived and tied tensors instead, and `complete_weights` adds them at the other end.
+    `archived` is None for a file of the script's own. Only that has the rows of sparse tables, because the servers
+    write those into the run folder themselves.
     """
     names = bare_names(model)
-    values = {names[name]: value for name, value in model.state_dict().items()}
-    write_weights(values, path, version, archived or {}, upload, lambda name: digest_of(values[name]), References())
+    tables = {} if archived is None else table_prefixes(model)
+    with without_rows() if tables else contextlib.nullcontext():
+        values = {names[name]: value for name, value in model.state_dict().items()}
+    for prefix in tables:
+        del values[prefix + IDS], values[prefix + ROWS]
+    write_weights(
+        values, path, version, archived or {}, upload, lambda name: digest_of(values[name]), References(), tables
+    )
 
 
 def write_weights(
@@ -50,25 +62,37 @@ def write_weights(
     upload: bool,
     digest: Callable[[str], str],
     references: References,
+    tables: Mapping[str, str] | None = None,
 ) -> None:
     """Like `save_weights`, for a state dict with bare names. It reads a tensor only while it writes it.
 
     Args:
         digest: Hashes the tensor of this name. It may return "" for one that is not in the archive.
         references: The tensors to leave out.
+        tables: The `table_prefixes` of the tables whose rows are in files of their own.
     """
     tensors = {name: value for name, value in values.items() if isinstance(value, Tensor)}
     aliases = _aliases(tensors)
     plain = {name: value for name, value in values.items() if not isinstance(value, Tensor)}
-    for name in [name for name, value in plain.items() if not _is_plain(value)]:
-        kind, file = type(plain.pop(name)).__name__, "model.safetensors" if callable(path) else path.name
-        logging.getLogger(__name__).warning(f"{file} leaves out {name}: a {kind} is neither a tensor nor JSON")
+    encoded = []
+    unsaved = {}
+    for name in [name for name, value in plain.items() if not is_plain(value)]:
+        try:
+            data = state_dicts.EncodedState(plain.pop(name), name).to_bytes()
+        except SaveError as error:  # Failing here would lose all other weights, so the reader fails instead.
+            unsaved[name] = error.what
+        else:
+            tensors[name] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+            encoded.append(name)
     pairs = [name for name, tensor in tensors.items() if tensor.dtype == torch.complex128]  # the format has none
     metadata = {"version": version, "aliases": aliases, "plain": plain, "complex128": pairs}
+    metadata |= {key: each for key, each in (("encoded", encoded), ("unsaved", unsaved), ("tables", tables)) if each}
     tensors = {name: tensor for name, tensor in tensors.items() if name not in references.tensors}
     if upload:
         by_digest = {each: name for name, each in archived.items()}
-        sources = {name: by_digest.get(digest(name)) for name in tensors if name not in aliases}
+        sources = {
+            name: None if name in encoded else by_digest.get(digest(name)) for name in tensors if name not in aliases
+        }
         metadata["contents"] = {
             name: (dtype_name(tensor.dtype), tuple(tensor.shape), sources[aliases.get(name, name)])
             for name, tensor in tensors.items()
@@ -129,10 +153,17 @@ def omitted_digests(path: Path) -> dict[str, str]:
     return {name: each.digest for name, each in ReferringReader(path).references.tensors.items() if not each.key}
 
 
-def warn_if_incomplete(path: Path) -> None:
-    if omitted := omitted_digests(path):
-        what = f'the weights lack {len(omitted)} quantized tensors, because the run has copy_base = "never"'
-        logging.getLogger(__name__).warning(f"{what}; load them into the pretrained model with run.load_into(model)")
+def check_complete(path: Path) -> None:
+    """Raise ModelError if the model had extra state that the file could not store."""
+    for name, reason in json.loads(TensorReader(path).metadata.get("unsaved", "{}")).items():
+        fix = "let get_extra_state() return tensors, numbers, strings, lists and dicts. run.weights() has all the rest"
+        raise ModelError(f"the saved weights lack {name}: {reason}", fix)
+
+
+def stored_table_prefixes(path: Path) -> dict[str, str]:
+    """Return the `table_prefixes` that a run's final weights record. Up to 0.4.0, they recorded none."""
+    prefixes: dict[str, str] = json.loads(TensorReader(path).metadata.get("tables", "{}"))
+    return prefixes
 
 
 def _state_dict(path: Path, read: Callable[[ReferringReader, str], Tensor]) -> dict[str, Any]:
@@ -143,6 +174,8 @@ def _state_dict(path: Path, read: Callable[[ReferringReader, str], Tensor]) -> d
     else:  # The first release stored each tied name as a metadata key of its own.
         aliases, plain = {key: value for key, value in metadata.items() if key != "version" and value in file.names}, {}
     weights = {name: read(file, name) for name in sorted(file.names - {*aliases, *omitted_digests(path)})}
+    for name in json.loads(metadata.get("encoded", "[]")):
+        weights[name] = state_dicts.from_bytes(bytes(as_bytes(file.tensor(name))))
     return weights | {name: weights[same] for name, same in aliases.items() if same in weights} | dict(plain)
 
 
@@ -166,8 +199,19 @@ def bare_names(model: nn.Module) -> dict[str, str]:
     return names
 
 
+def table_prefixes(model: nn.Module) -> dict[str, str]:
+    """Map the bare prefix of each sparse table's keys in the state dict to the table's name."""
+    tables = {module: name for name, module in find_embeddings(model).items()}
+    bare = bare_names(model) if tables else {}
+    modules = model.named_modules(remove_duplicate=False)
+    keys = {f"{path}.{IDS}".removeprefix("."): each for path, each in modules if isinstance(each, Embedding)}
+    return {bare[key].removesuffix(IDS): tables[module] for key, module in keys.items() if key in bare}
+
+
 def spec_names(model: nn.Module) -> dict[str, str]:
     """Map each tensor's bare name to its name in the spec, which lists tied tensors once.
+
+    The key of a sparse table's rows maps to `TABLE_PLACE` and the table's name.
 
     >>> tied = nn.Linear(2, 2)
     >>> spec_names(nn.Sequential(tied, tied))["1.weight"]
@@ -178,15 +222,17 @@ def spec_names(model: nn.Module) -> dict[str, str]:
     for name, tensor in tensors:
         first.setdefault(id(tensor), name)
     bare = bare_names(model)
-    return {bare[name]: first[id(tensor)] for name, tensor in tensors if name in bare}
+    tables = {prefix + ROWS: TABLE_PLACE + name for prefix, name in table_prefixes(model).items()}
+    return {bare[name]: first[id(tensor)] for name, tensor in tensors if name in bare} | tables
 
 
 def _keys(model: nn.Module) -> list[str]:
     """Return the state dict's keys. With `keep_vars`, a split model gathers nothing, but some overrides lack it."""
-    try:
-        return list(model.state_dict(keep_vars=True))
-    except TypeError:
-        return list(model.state_dict())
+    with without_rows():
+        try:
+            return list(model.state_dict(keep_vars=True))
+        except TypeError:
+            return list(model.state_dict())
 
 
 def _aliases(tensors: Mapping[str, Tensor]) -> dict[str, str]:
@@ -205,7 +251,7 @@ def _aliases(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     return aliases
 
 
-def _is_plain(value: Any) -> bool:
+def is_plain(value: Any) -> bool:
     """Return whether the value survives a JSON round trip."""
     try:
         return bool(json.loads(json.dumps(value)) == value)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import re
-from typing import Literal, Protocol
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Any, Literal, Protocol
 
 import numpy as np
 import torch
@@ -14,10 +17,15 @@ from torch.nn import functional
 from paceline.errors import ModelError
 from paceline.model.sparse.table_shard import TableShard, merge
 from paceline.model.table_spec import Adagrad, Evict, RowRule, TableSpec
-from paceline.model.tensor_bytes import dtype_name
+from paceline.model.tensor_bytes import dtype_name, dtype_of
 
 NAME = re.compile(r"\w[\w.-]*")
 """Table names are used as file names."""
+
+IDS, ROWS = "ids", "rows"
+"""A table's keys in a state dict."""
+
+_leaves_rows_out = ContextVar("leaves_rows_out", default=False)
 
 
 class RowSource(Protocol):
@@ -25,6 +33,9 @@ class RowSource(Protocol):
 
     def read(self, ids: np.ndarray) -> Tensor:
         """Return a copy of the rows [n, dim] for unique `ids` [n]."""
+
+    def trained(self) -> tuple[np.ndarray, Tensor]:
+        """Return the ids [n] of all rows that have been updated, ascending, and a copy of those rows [n, dim]."""
 
 
 class RemoteRowSource(RowSource, Protocol):
@@ -40,6 +51,9 @@ class Embedding(nn.Module):
     A row takes memory only after its first update. Rows are not parameters: `rule` updates them, with this module's
     `lr`. After `worker.prepare`, `optimizer.step()` applies their gradients and `optimizer.zero_grad()` clears them.
     Outside a run, the rows stay in this process and `update()` applies the gradients.
+
+    The state dict has the `ids` and `rows` that have been updated. All other rows follow from `init`, `scale` and
+    `seed`. In a run, `state_dict()` fetches them from the servers, and `load_state_dict` cannot change them.
 
     Args:
         rows: The number of rows, or None to accept any 64-bit id.
@@ -198,16 +212,61 @@ class Embedding(nn.Module):
     def move(self, home: RemoteRowSource, spec: TableSpec) -> None:
         """Switch to storage on the servers. Raises ModelError if the local table has been trained."""
         if self._table is not None and len(self._table):
-            raise ModelError(
-                f"table {spec.name} was trained before prepare(), which would be lost", "prepare the model first"
-            )
+            what = f"table {spec.name} was trained before prepare(), or loaded, and those rows would be lost"
+            raise ModelError(what, "prepare the model first, or continue the earlier run with --resume")
         self._table, self._remote, self.spec = None, home, spec
+
+    def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        super()._save_to_state_dict(destination, prefix, keep_vars)
+        if _leaves_rows_out.get():
+            destination[prefix + IDS] = destination[prefix + ROWS] = torch.empty(0, device="cpu")
+            return
+        ids, rows = self.home.trained()
+        destination[prefix + IDS] = torch.from_numpy(ids)
+        destination[prefix + ROWS] = rows
+
+    def _load_from_state_dict(
+        self, state_dict: dict[str, Any], prefix: str, metadata: Any, strict: bool, missing: list[str], *rest: Any
+    ) -> None:
+        keys = [prefix + IDS, prefix + ROWS]
+        others = {key: value for key, value in state_dict.items() if key not in keys}
+        super()._load_from_state_dict(others, prefix, metadata, strict, missing, *rest)
+        if absent := [key for key in keys if key not in state_dict]:
+            missing.extend(absent)
+        else:
+            self._load_rows(*(state_dict[key].detach().cpu() for key in keys))
+
+    def _load_rows(self, ids: Tensor, rows: Tensor) -> None:
+        """Replace the table. Raises ModelError if the rows do not fit it, or would have to change on the servers."""
+        keys, places = self.distinct(ids)
+        if rows.shape != (len(keys), self.spec.dim):
+            what = f"the state dict has {tuple(rows.shape)} values for {len(keys)} rows of {self.spec.dim}"
+            raise ModelError(what, "build the Embedding as the script did")
+        rows = rows[torch.argsort(places)].to(dtype_of(self.spec.dtype))
+        if self._remote is None:
+            self._table = TableShard(self.spec, 0, 1)
+            self._table.assign(keys, rows)
+            return
+        own_ids, own_rows = self._remote.trained()
+        if not (np.array_equal(keys, own_ids) and torch.equal(rows, own_rows)):
+            what = f"table {self.spec.name} lives on the run's servers, where load_state_dict() cannot change its rows"
+            raise ModelError(what, "load the state dict into a new model, or continue the run with --resume")
 
     def extra_repr(self) -> str:
         rows = self.spec.rows or "any"
         return f"{rows}, {self.spec.dim}, rule={type(self.spec.rule).__name__}" + (
             f", mode={self.mode}" if self.mode else ""
         )
+
+
+@contextlib.contextmanager
+def without_rows() -> Iterator[None]:
+    """Let this thread's `state_dict()` calls give empty tensors for all tables, and fetch nothing."""
+    token = _leaves_rows_out.set(True)
+    try:
+        yield
+    finally:
+        _leaves_rows_out.reset(token)
 
 
 def find_embeddings(model: nn.Module) -> dict[str, Embedding]:

@@ -66,6 +66,22 @@ class TableShard:
         rows[torch.from_numpy(new)] = initial_rows(self.spec, ids[new])
         return rows
 
+    def trained_ids(self) -> np.ndarray:
+        """Return the ids [n] of the stored rows, ascending."""
+        return np.sort(self._index.ids()[0])
+
+    def trained(self) -> tuple[np.ndarray, Tensor]:
+        """Return those ids, and a copy of their rows [n, dim]."""
+        ids = self.trained_ids()
+        return ids, self.read(ids)
+
+    def assign(self, ids: np.ndarray, rows: Tensor) -> None:
+        """Store rows [n, dim] for unique `ids` [n], with the optimizer state of new rows."""
+        if len(ids):
+            state = torch.empty((len(ids), self._width - self.spec.dim), dtype=self.dtype, device="cpu")
+            row_optimizers.init_state(self.spec.rule, rows, state)
+            self.restore(ids, rows, state)
+
     def _gather(self, slots: np.ndarray) -> Tensor:
         return torch.index_select(self._rows[:, : self.spec.dim], 0, torch.from_numpy(slots))
 

@@ -73,11 +73,15 @@ class Weights(Message, frozen=True, tag="Values"):
 
 
 class PullRows(Message, frozen=True, tag="Pull"):
-    """Request rows of a sparse table once the shard has reached version `after` (payload: 64-bit row ids)."""
+    """Request rows of a sparse table once the shard has reached version `after` (payload: 64-bit row ids).
+
+    With `lists_ids`, there is no payload, and the reply has the ids of all rows that the shard has updated.
+    """
 
     request: int
     table: int
     after: int
+    lists_ids: bool = False
 
 
 class Rows(Message, frozen=True, tag="Rows"):

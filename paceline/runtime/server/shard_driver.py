@@ -434,5 +434,6 @@ class SparseReads:
             if pull.after > version:
                 waiting.append((link, pull, ids))
                 continue
-            link.send(m.Rows(pull.request, version), [as_bytes(table.read(ids))])
+            payload = table.trained_ids().data if pull.lists_ids else as_bytes(table.read(ids))
+            link.send(m.Rows(pull.request, version), [payload])
         self.waiting = waiting
