@@ -31,6 +31,9 @@ from paceline.user_input import canonical, parse_nested, read_toml
 DOCUMENTED_NAMES = {"on_loss": "on_failure"}
 """Settings whose stored name differs from the documented one. Both are accepted everywhere."""
 
+DELETED_KEYS = {"main_process": "code under is_main_process always runs on one machine"}
+"""The settings that a release has stored and that no longer exist, each with the reason."""
+
 _DEFAULT_POLICY = BSP()  # Its identity tells an omitted `when` from an explicit "bsp".
 
 _NAMES_WORKERS = "_names_workers"
@@ -238,9 +241,6 @@ class Job:
     """How far a scheduler that accelerate has prepared advances in a step. "per_worker" is accelerate's rule under DDP,
     for a length that comes from the unprepared loader. "auto" advances it once, unless the script has multiplied its
     length by `num_processes`."""
-    main_process: Literal["auto", "all", "first"] = "auto"
-    """On which `machines` a library's `is_main_process`, `is_global_zero` and `should_save` are true. With "first",
-    what a program uploads, deletes or logs under them happens once. "auto" is "all" with a hint."""
     ddp: bool = False
     """Run a program that is written for torchrun, as `workers` ranks. paceline only starts them and carries their
     collectives, so the batch, the checkpoints and the result are the program's own."""
@@ -405,6 +405,11 @@ class Job:
         return bool(vars(self)[_NAMES_WORKERS])
 
     @property
+    def main_process(self) -> str:
+        """Which machine passes a library's main-process guards."""
+        return "first"
+
+    @property
     def names_seed(self) -> bool:
         """Whether `seed` was given, rather than left to the command's default."""
         return bool(vars(self)[_NAMES_SEED])
@@ -509,6 +514,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         earlier = parallelism.given_settings(changes.get("parallel", (base or Job()).parallel))
         changes["parallel"] = earlier | parallelism.given_settings(split)
     for key in changes:
+        if key in DELETED_KEYS:
+            raise JobError(f"the setting {key} no longer exists, because {DELETED_KEYS[key]}", "leave it out")
         if key not in names:
             known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
             raise JobError(f"unknown setting {key!r}", nearest(key, known))
@@ -555,6 +562,7 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     is_stored = os.path.basename(path) == "job.toml" and Path(path).with_name("environment.json").exists()
     if is_stored:
         table.pop("accept_changes", None)  # It was meant for the changes of that time.
+        table = {key: value for key, value in table.items() if key not in DELETED_KEYS}
     if is_stored and is_of_first_version(table):
         table.setdefault("stop_s", "1 day")
         if table.get("autotune") and table.get("assignment") == "auto":

@@ -61,7 +61,6 @@ GROUPS = {
         "argv",
         "command",
         "offer_project",
-        "main_process",
         "patch_torch",
     ),
 }

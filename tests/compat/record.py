@@ -26,6 +26,9 @@ from safetensors.torch import save_file
 
 import paceline
 
+DELETED_KEYS = ("main_process",)
+"""The settings that only switched on what is now the default. Stored runs that have them must still resume."""
+
 RELEASES = Path(__file__).resolve().parent / "releases"
 WITH_FEATURES = ("5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f")
 """The releases that `record_features.py` has recorded too."""
@@ -88,7 +91,9 @@ def broken_names(release, extra=None):
     """Return a release's names that are gone or have lost parameters: the core's, or an optional integration's."""
     broken = []
     for line in (RELEASES / release / "surface.txt").read_text().splitlines():
-        path, *old = line.split()
+        path, *old = (word for word in line.split() if word.lstrip("*") not in DELETED_KEYS)
+        if path.partition(":Job.")[2] in DELETED_KEYS:
+            continue
         integration = re.match(rf"paceline\.integrations\.({'|'.join(EXTRAS)})[.:]", path)
         if extra != (integration[1] if integration else None):
             continue

@@ -170,7 +170,7 @@ def compare(tmp_path, monkeypatch):
 
     def compare(program, way):
         args = {"program": program, "folder": str(tmp_path / "shared")}
-        settings = {"machines": 2, "threads": 1, "main_process": "first", "runs": str(tmp_path / "runs")}
+        settings = {"machines": 2, "threads": 1, "runs": str(tmp_path / "runs")}
         run = paceline.launch(train, args=args, progress=False, **settings, **WAYS[way])
         with monkeypatch.context() as patch:
             patch.chdir(tmp_path)

@@ -117,14 +117,13 @@ SEEN_ELSEWHERE = {
     "parallel.schedule": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "fewest_machines": "machines.test_range:test_a_survivor_with_all_weights_repeats_only_the_current_step",
     "replicas": "machines.test_settings:test_replicas_save_without_save_every",
-    "main_process": "integrations.test_main_process:test_guarded_code_and_the_last_lines_give_one_processs_results",
     "copy_base": "integrations.test_pretrained_base:test_a_run_that_never_copies_stores_an_adapter",
 }
 """The test that runs machines with the key, or with the behaviour that it selects."""
 
 OF_THE_LAUNCHER = {
     "most_workers", "start_s", "stop_s", "host", "port", "advertise", "servers.hosts", "log_with", "offer_project",
-    "hosts", "remote_python", "remote_folder", "env",
+    "hosts", "remote_python", "remote_folder", "accept_changes", "env",
 }  # fmt: skip
 """The launcher and server 0 carry these out in the same code for machines as for workers, whose tests cover them."""
 

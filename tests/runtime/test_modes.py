@@ -103,3 +103,12 @@ def test_a_program_gets_a_new_seed_unless_it_is_given_one_or_continues_a_run(tmp
     assert len({each.seed for each in seeded}) > 1
     assert _with_seed(job_of("--seed 0"), continued=None).seed == 0
     assert _with_seed(job, continued=make_folder(seeded[0])).seed == seeded[0].seed
+
+
+def test_a_stored_run_may_have_the_deleted_main_process_setting(tmp_path):
+    job = jobs.job(machines=2, runs=str(tmp_path), command=["train.py"])
+    stored = make_folder(job) / "job.toml"
+    stored.write_text(f'main_process = "all"\n{stored.read_text()}')
+    assert jobs.load(stored) == job
+    with pytest.raises(JobError, match="main_process no longer exists"):
+        job_of("--main-process first")
