@@ -88,6 +88,10 @@ class CheckFailed(TrainError):
     """A check has found that the machines do not compute the result of one process."""
 
 
+class WrongWay(CheckFailed):
+    """A check has failed. The run restarts from the last state that passed, and its machines take a safer way."""
+
+
 class NoPlace(PacelineError):
     """A worker cannot join, because the run is full or has ended."""
 

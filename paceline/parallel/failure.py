@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 
 from paceline.errors import ModelError, PacelineError, TooFewMachines, WorkerLost
+from paceline.parallel.findings import Verdict
 from paceline.parallel.out_of_memory import MemoryFailures
 
 
@@ -18,6 +19,8 @@ class FirstFailure:
 
     def __init__(self) -> None:
         self.error: PacelineError | None = None
+        self.verdict: Verdict | None = None
+        """Is set together with the error, if that is a failed check."""
         self.is_handled = False
         """Whether this rank has left its script, and is shutting down."""
         self.memory = MemoryFailures()
@@ -31,10 +34,11 @@ class FirstFailure:
             if self.error is not None:
                 callback(self.error)
 
-    def report(self, error: PacelineError) -> None:
+    def report(self, error: PacelineError, verdict: Verdict | None = None) -> None:
         """Record `error`, unless another one came first."""
         with self._changed:
             if self.error is None:
+                self.verdict = verdict
                 self.error = error
                 self._changed.notify_all()
                 for callback in self._subscribers:

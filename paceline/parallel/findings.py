@@ -9,6 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 
+from msgspec import Struct
+
+FAILED_AUDIT = "parts of a batch have failed a check earlier in this run"
+"""Why nothing is divided under `Precaution.WHOLE_BATCHES`."""
+
 
 class Precaution(StrEnum):
     """A restriction under which the machines compute the result of one process. Run folders store the values."""
@@ -19,6 +24,14 @@ class Precaution(StrEnum):
     """No machine skips a batch, goes ahead of a pass, or puts off a backward pass."""
     ALONE = "alone"
     """Machine 0 computes everything, which is right for any program."""
+
+
+EFFECTS = {
+    Precaution.WHOLE_BATCHES: "no batch is divided",
+    Precaution.NO_SHORTCUTS: "the machines wait for each other's passes",
+    Precaution.ALONE: "machine 0 trains alone",
+}
+"""How a restart announces each precaution."""
 
 
 class Outcome(Enum):
@@ -68,9 +81,23 @@ class Circumstances:
 
 @dataclass(frozen=True)
 class Decision:
-    """An outcome, and the precaution that a return adds."""
+    """An outcome, and the precaution that it adds. After a stop, that applies if the user resumes the run."""
 
     outcome: Outcome
+    precaution: Precaution | None = None
+
+
+class Verdict(Struct, frozen=True):
+    """What the run's server must know of a finding that has ended the run.
+
+    Attributes:
+        cause: That of the finding.
+        right_updates: Checkpoints with more updates than this are suspect.
+        precaution: What every later start of the run observes, if anything would help.
+    """
+
+    cause: str
+    right_updates: int
     precaution: Precaution | None = None
 
 
@@ -87,10 +114,10 @@ def decide(finding: Finding, run: Circumstances) -> Decision:
     """
     if finding.last_right_step is None:
         return Decision(Outcome.REPAIR)
-    if finding.precaution is None or not run.may_restart or Precaution.ALONE in run.precautions:
+    if finding.precaution is None or Precaution.ALONE in run.precautions:
         return Decision(Outcome.STOP)
     has_failed_before = finding.precaution in run.precautions
     precaution = Precaution.ALONE if has_failed_before else finding.precaution
     if precaution is Precaution.ALONE and not run.fits_alone:
         return Decision(Outcome.STOP)
-    return Decision(Outcome.RETURN, precaution)
+    return Decision(Outcome.RETURN if run.may_restart else Outcome.STOP, precaution)

@@ -8,17 +8,18 @@ from __future__ import annotations
 import contextlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 import torch
 from torch import Tensor
 
 from paceline.config.parallel import Parallel
-from paceline.errors import CheckFailed, PacelineError, ScriptError
+from paceline.errors import CheckFailed, PacelineError, ScriptError, WrongWay
+from paceline.parallel.closing_audits import ClosingAudits
 from paceline.parallel.failure import FirstFailure
-from paceline.parallel.findings import Circumstances, Finding, Outcome, decide
+from paceline.parallel.findings import EFFECTS, Circumstances, Finding, Outcome, Precaution, Verdict, decide
 from paceline.parallel.program_line import at_line
 
 logger = logging.getLogger(__name__)
@@ -56,6 +57,9 @@ class Backlog:
 
     def drain(self) -> None:
         """Finish this rank's backward passes, which need the weights as they are. One rank may call this alone."""
+
+    def on_reset(self, parameters: Iterable[Tensor]) -> None:
+        """Note that the script has reset these parameters' gradients."""
 
     def settle(self) -> None:
         """Also add what other ranks have computed, so that `.grad` is complete."""
@@ -117,6 +121,11 @@ class RankMesh(ABC):
         """Whether some ranks are on other hosts, so that sending weights is slow."""
         self.circumstances = Circumstances()
         """What decides the outcome of a failed check."""
+        self.count_steps: Callable[[], int] = lambda: 0
+        """Returns the number of the script's optimizer steps."""
+        self.count_skipped_steps: Callable[[], int] = lambda: 0
+        """Returns how many of those have made no update. Checkpoints count only updates."""
+        self.closing_audits = ClosingAudits()
         self.backlog = Backlog()
         self.meetings = Meetings()
         self.calls, self.last_call = 0, ""
@@ -210,11 +219,23 @@ class RankMesh(ABC):
         """
         decision = decide(finding, self.circumstances)
         if decision.outcome is Outcome.REPAIR:
-            logger.info("%s. No update was affected", finding.cause)
+            if self.is_leader:
+                logger.info("%s. No update was affected", finding.cause)
             return
-        error = CheckFailed(finding.cause, finding.fix)
-        self.report_failure(error)
+        assert finding.last_right_step is not None
+        right_updates = finding.last_right_step - self.count_skipped_steps()
+        if decision.outcome is Outcome.RETURN:
+            assert decision.precaution is not None
+            error: CheckFailed = WrongWay(f"{finding.cause}. From now on, {EFFECTS[decision.precaution]}", finding.fix)
+        else:
+            error = CheckFailed(finding.cause, finding.fix)
+        self.first_failure.report(error, Verdict(finding.cause, right_updates, decision.precaution))
         raise error
+
+    def on_wrong_step(self, cause: str, fix: str, precaution: Precaution = Precaution.ALONE) -> NoReturn:
+        """Call `on_finding` for a fault that has begun since the latest optimizer step."""
+        self.on_finding(Finding(cause, fix, self.count_steps(), precaution))
+        raise AssertionError("a suspect step cannot be repaired")
 
     def report_failure(self, error: PacelineError) -> None:
         """Fail the whole worker. This is not a collective, and any thread may call it."""

@@ -45,6 +45,7 @@ class ModelState:
     Args:
         functions: If it is not None, the state includes the variables that the script's functions refer to: these
             functions, the hooks, each `forward`, and the functions, methods and class attributes that those name.
+        follows_backward: Whether those variables include what the script's autograd functions read in `backward`.
 
     >>> model = nn.Linear(2, 2)
     >>> model.history = [1]
@@ -55,8 +56,11 @@ class ModelState:
     ([1], 0)
     """
 
-    def __init__(self, model: nn.Module, functions: Iterable[object] | None = None) -> None:
+    def __init__(
+        self, model: nn.Module, functions: Iterable[object] | None = None, follows_backward: bool = False
+    ) -> None:
         self._model = model
+        self._follows_backward = follows_backward
         self._functions = None if functions is None else list(functions)
         self._containers: list[tuple[Any, Any]] = []
         """Each dict, list, set or deque with a shallow copy."""
@@ -73,13 +77,15 @@ class ModelState:
         """By id, the tensors and arrays whose values belong to this state, each with a copy."""
         self._variables: list[tuple[str, Callable[[], Any], Any]] = []
         """Each global or enclosing variable's name, a function that reads it, and its value."""
+        self._writers: list[Callable[[Any], object]] = []
+        """For each of those variables, a function that assigns to it."""
         self._generators: list[tuple[Any, Any]] = []
         self._flat: tuple[list[Any], list[Any], list[int]] | None = None
         """Live views of the containers, the items that they should have, and their lengths."""
         self._comparison: tuple[ValueComparison, list[tuple[Any, Any]]] | None = None
         self._namespaces: dict[type | ModuleType, set[str]] = {}
         """The script's classes and Python modules that the search has met, with the members that it has kept."""
-        self._names = set(_IMPLICIT_CALLS)
+        self._names = {*_IMPLICIT_CALLS, "backward"} if follows_backward else set(_IMPLICIT_CALLS)
         """The names in the code that the search has met."""
         self.modules = list(model.modules())
         self._search(self.modules)
@@ -241,6 +247,14 @@ class ModelState:
         with torch.no_grad():  # PyTorch would otherwise warn of converting a tensor that has a graph.
             return {place: float(value) for place, value in values.items() if _is_number(value)}
 
+    def tables(self) -> list[dict[Any, Any]]:
+        """Return the live dicts that the state covers, including those that hold the modules' attributes."""
+        return [live for live, saved in self._containers if isinstance(live, dict) and len(saved) <= MAX_ITEMS]
+
+    def variables(self) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
+        """Return a function that reads, and one that assigns to, each of the script's variables that it covers."""
+        return [(read, write) for (_, read, _), write in zip(self._variables, self._writers, strict=True)]
+
     def _writable(self) -> Iterable[Any]:
         return {id(each): each for each in (*self._buffers.values(), *self._arrays)}.values()
 
@@ -325,10 +339,11 @@ class ModelState:
                     found += [value.fget, value.fset]
                 elif isinstance(value, FunctionType):
                     found.append(value)
-                elif not (name.startswith("__") or _is_autograd_function(owner)):
+                elif not (name.startswith("__") or (_is_autograd_function(owner) and not self._follows_backward)):
                     found.append(value)
                     self._setters.append(functools.partial(_reassign, owner, name, value))
                     self._variables.append((name, functools.partial(members.get, name), value))
+                    self._writers.append(functools.partial(_reassign, owner, name))
         return found
 
     def _keep(self, container: Any) -> Iterable[Any]:
@@ -367,12 +382,14 @@ class ModelState:
         named = {name: scope[name] for name in global_names(function.__code__) if name in scope}
         self._setters.append(functools.partial(scope.update, named))
         self._variables += [(name, functools.partial(scope.get, name), value) for name, value in named.items()]
+        self._writers += [functools.partial(scope.__setitem__, name) for name in named]
         values = [*named.values(), function.__defaults__]
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             with contextlib.suppress(ValueError):  # The variable has no value yet.
                 values.append(cell.cell_contents)
                 self._setters.append(functools.partial(CellType.__setattr__, cell, "cell_contents", values[-1]))
                 self._variables.append((name, functools.partial(getattr, cell, "cell_contents", None), values[-1]))
+                self._writers.append(functools.partial(setattr, cell, "cell_contents"))
         return values
 
 

@@ -35,7 +35,8 @@ from paceline.parallel.rebinding import Slot, find_slots, split_like, split_stat
 from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.region import Region
 from paceline.parallel.shards import BufferShard, ParameterShard, TensorShard, local_gradients
-from paceline.parallel.sharing.memory import MemoryPlan
+from paceline.parallel.sharing.audit_schedule import Budget
+from paceline.parallel.sharing.memory import MARGINS, MemoryPlan
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.solo.takeover import Takeover
 from paceline.parallel.spare_weights import SpareWeights
@@ -43,6 +44,7 @@ from paceline.parallel.state_dicts import WholeStateDicts
 from paceline.parallel.tensor import apply_tensor_parallel
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.parallel.whole.model import WholeParameters
+from paceline.torch_private import is_in_backward
 
 OWN_RUN = "start a new run for this phase, and load the weights of the previous one"
 
@@ -86,6 +88,9 @@ class SplitModel:
         self.memory: MemoryPlan | None = None
         if isinstance(mesh, LinkMesh):
             self.memory = MemoryPlan(model, optimizers, dtypes, mesh, has_feedback=job.sum_codec != "none")
+        # Only the machines of a run's only worker can leave the work to the first one.
+        has_room = self.memory is not None and self.memory.fits_whole(MARGINS[-1], ranks=[0])
+        mesh.circumstances.fits_alone = job.is_pooled and has_room
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
         model.zero_grad()
@@ -264,9 +269,19 @@ class SplitModel:
             pipeline = Pipeline(self.model, blocks, mesh, parallel, self.memory, uses_int8, may_defer=is_unscaled)
             pipeline.enable_balancing(self._update_regions)
             self.shared = pipeline.shared
+        mesh.closing_audits.may_run = self._is_between_passes
+        mesh.closing_audits.pay_for = Budget(mesh).pay_for_next
         if self.memory is not None:
             self.shared.has_room = self.memory.has_room
         self.shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.backend.acts_as_one_process and is_unscaled
+
+    def _is_between_passes(self) -> bool:
+        """Return whether the script is outside the model's calls, in code that all ranks of those calls run."""
+        shared = self.shared
+        assert shared is not None
+        is_in_call = shared.gradients.is_busy or shared.interceptor.handler is not None or is_in_backward()
+        has_lost_ranks = self.takeover is not None and self.takeover.has_happened
+        return not (is_in_call or has_lost_ranks or self.mesh.meetings.is_solo)
 
     def _is_held(self, name: str, rank: int) -> bool:
         return self.shared is None or self.mesh.index("pipeline", rank) in self.shared.placement.holders(name)

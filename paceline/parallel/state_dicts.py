@@ -86,6 +86,9 @@ class WholeStateDicts:
             self._latest[shard] = key, weakref.ref(state[key])
 
     def _entry(self, shard: TensorShard) -> Tensor:
+        is_collective = not (shard.is_replicated or self._mesh.meetings.is_solo)
+        if is_collective and self._stream is None:
+            self._mesh.closing_audits.run()
         with torch.inference_mode(False):
             if self._mesh.meetings.is_solo and not shard.is_replicated:
                 return entry_for(shard, scratch.evict(scratch.empty(shard.shape, shard.dtype).copy_(shard.read_solo())))
@@ -120,6 +123,7 @@ class WholeStateDicts:
 
     def _write_pretrained(self, module: nn.Module, save: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
         """Let only the leader write, and keep the other ranks from reading the files before they are complete."""
+        self._mesh.closing_audits.run()
         call = inspect.signature(save).bind(*args, **kwargs)
         call.arguments["is_main_process"] = self._mesh.is_leader and call.arguments.get("is_main_process", True)
         given = dict(call.arguments)

@@ -1,7 +1,7 @@
 """Run one program after another on a server and two machines, which are lasting forks of this process.
 
 Each program gets a run of its own, with the real sessions, links and server. Only the launcher is left out, because new
-processes would cost several times as much as the program.
+processes would cost several times as much as the program. `Machines.run` takes its place after a failed check.
 """
 
 import contextlib
@@ -30,10 +30,11 @@ from torch import nn
 
 from paceline import job as jobs
 from paceline import log
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.run import make_folder
 from paceline.comm import transport
-from paceline.errors import PacelineError
+from paceline.errors import PacelineError, WrongWay
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.run_files import RunFolder
 from paceline.parallel.automatic import measurement, prediction, real_steps, step_watch, whole_step
@@ -83,6 +84,8 @@ class Machines(contextlib.ExitStack):
         super().__init__()
         self.timeout_s = timeout_s
         self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="generated-")))
+        self.returns = []
+        """Why the latest run has started again, for each time."""
         self._processes, self._pipes = [], []
         self.callback(self._stop)
         fork_server.warm_up()
@@ -93,7 +96,7 @@ class Machines(contextlib.ExitStack):
         return (self._folder / "output").read_text(errors="replace")
 
     def run(self, program, way):
-        """Return the reports of machine 0, machine 1 and the server.
+        """Return the reports of machine 0, machine 1 and the server, after any restarts for failed checks.
 
         Raises:
             Hang: The machines have waited for `timeout_s`, or have computed for `MAX_CPU_S`.
@@ -115,7 +118,18 @@ class Machines(contextlib.ExitStack):
             token=secrets.token_bytes(32),
             folder=str(make_folder(job)),
             threads=1,
+            may_return=True,
         )
+        folder = Path(spec.folder)
+        self.returns = []
+        while isinstance((reports := self._run_once(spec, program, way))[-1].error, WrongWay):
+            self.returns.append(reports[-1].error.what)
+            (runs / "server").unlink(missing_ok=True)
+            table = jobs.to_table(failed_checks.restricted(job, folder))
+            spec = msgspec.structs.replace(spec, job=table, precautions=tuple(failed_checks.precautions(folder)))
+        return reports
+
+    def _run_once(self, spec, program, way):
         *machines, server = self._pipes
         try:
             server.send((spec,))

@@ -201,12 +201,13 @@ def count_from_the_third_step(prepare):
     layer.register_forward_pre_hook(count)
     for step in range(5):  # noqa: B007
         train_step(model, optimizer)
-    return True
+    return layer.calls
 
 
-def test_a_counter_that_starts_late_on_the_last_stage_causes_a_warning(machines):
-    leader, _ = run(machines, "pipeline", count_from_the_third_step)
-    assert any("forward() updates `calls` in every call" in line for line in leader.messages), machines.output
+def test_a_counter_that_starts_late_on_the_last_stage_counts_as_in_one_process(machines):
+    (leader,) = run(machines, "pipeline", count_from_the_third_step)
+    assert leader.result == count_from_the_third_step(plainly)
+    assert "forward() updates `calls` in every call" in machines.returns[0]
 
 
 # Evaluation after a change --------------------------------------------------------------------------------------------
@@ -260,6 +261,7 @@ def write_to_a_buffer_once(prepare):
             module.total += inputs[0].detach().max()
 
     switch = []
+    torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(3))).double()
     model[2].register_buffer("total", torch.zeros(()))
     model[2].register_forward_pre_hook(record)
@@ -270,7 +272,7 @@ def write_to_a_buffer_once(prepare):
     return model[2].total.item()
 
 
-def test_a_late_write_to_a_buffer_in_micro_batches_causes_a_warning_and_reaches_all_stages(machines):
-    leader, last = run(machines, "pipeline", write_to_a_buffer_once)
-    assert any("begun to write to the buffer 2.total" in line for line in last.messages), machines.output
-    assert leader.result == last.result != 0
+def test_a_late_write_to_a_buffer_in_micro_batches_is_repeated_on_the_whole_batch(machines):
+    for report in run(machines, "pipeline", write_to_a_buffer_once):
+        assert report.result == pytest.approx(write_to_a_buffer_once(plainly), abs=1e-6)
+    assert "begun to write to the buffer 2.total" in machines.returns[0]

@@ -30,11 +30,14 @@ FIXED = [
 EXPLAINED = [
     ("pipeline", 63, "ReentrantCheckpoint PenaltyInGlobal", "a tensor from blocks.2 is collected"),
     ("pipeline", 130, "PenaltyInGlobal AdversarialInputs", "a tensor from blocks.0 is collected"),
+]
+
+RETURNED = [
     ("pipeline", 93, "CollectedActivations", "blocks.0"),
     ("pipeline", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
     ("divided", 205, "BackwardIntoSomeWeights BackwardWritesBuffer", "backward(inputs=...)"),
     ("changing", 116, "BackwardWritesBuffer GradientOfWeight", "torch.autograd.grad()"),
-    ("changing", 148, "GradientPenalty ClampedGradient", "ChangeGradient.backward gets its gradient in two parts"),
+    ("changing", 148, "GradientPenalty ClampedGradient", "ChangeGradient.backward its gradient in two parts"),
     ("turns", 221, "BackwardWritesBuffer", "a backward pass"),
 ]
 
@@ -52,11 +55,18 @@ def test_the_run_says_why_it_differs(machines, way, seed, names, words):
     assert words in verdict.detail
 
 
-def test_a_new_path_in_a_pipeline_is_audited_in_the_next_step(machines):
+@pytest.mark.parametrize(("way", "seed", "names", "words"), RETURNED)
+def test_the_program_equals_one_process_after_a_failed_check(machines, way, seed, names, words):
+    verdict = judge(machines, Program(seed, tuple(names.split())), way)
+    assert verdict.kind == EQUAL, machines.output
+    assert words in machines.returns[0]
+
+
+def test_a_global_switch_in_a_pipeline_is_audited_before_its_first_pass(machines):
     """The term starts in step 4 of 6, after the last scheduled audit, and no attribute shows it."""
     program = Program(56, ("AttachedPenalty",))
     assert "from step 4, in block" in str(program)
     assert "switched on by global" in str(program)
     verdict = judge(machines, program, "pipeline")
-    assert verdict.kind == SAID_WHY, machines.output
-    assert "an audit found" in verdict.detail
+    assert verdict.kind == EQUAL, machines.output
+    assert machines.returns == []

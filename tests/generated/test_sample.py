@@ -50,12 +50,12 @@ def test_a_seed_fixes_the_program_and_its_result():
         (Report({"loss": float("nan")}), WRONG),
         (Report({}), WRONG),
         (Report({"loss": 2.0}, messages=("every machine computes the whole batch",)), WRONG),
-        (Report({"loss": 2.0}, messages=("update 2 may differ from one process",)), SAID_WHY),
+        (Report({"loss": 2.0}, messages=("update 2 may differ from one process",)), WRONG),
         (Report(error=ModelError("a pipeline cannot mix rows")), SAID_WHY),
         (Report(error=TrainError("machine 1: KeyError")), WRONG),
     ],
 )
-def test_only_a_refusal_or_an_admission_excuses_another_result(follower, kind):
+def test_only_a_refusal_excuses_another_result(follower, kind):
     assert verdicts.verdict_of([Report({"loss": 1.0}), follower, Report()], {"loss": 1.0}).kind == kind
 
 

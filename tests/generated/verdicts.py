@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import torch
 
-from paceline.errors import DataError, JobError, ModelError, OptimizerError, ScriptError, TrainError
+from paceline.errors import DataError, JobError, ModelError, OptimizerError, ScriptError
 from tests.generated.machines import Hang
 from tests.generated.programs import in_one_process
 
@@ -14,9 +14,6 @@ TOLERANCE = 1e-9
 
 REFUSALS = (DataError, JobError, ModelError, OptimizerError, ScriptError)
 """Any other error is an exception that one process does not raise, or a lost process."""
-
-ADMISSION = "differ from one process"
-"""Only a warning with these words excuses another result."""
 
 SYMPTOMS = ("have diverged", "reads gradients after", "RuntimeError in the backward pass")
 """These errors give no reason. They blame a script that is the same on both machines, or pass on PyTorch's error."""
@@ -43,11 +40,8 @@ def judge(machines, program, way):
 
 
 def verdict_of(reports, expected):
-    admissions = [line for each in reports for line in each.messages if ADMISSION in line]
     if errors := [each.error for each in reports if each.error is not None]:
         is_refusal = isinstance(errors[0], REFUSALS) and not any(each in errors[0].what for each in SYMPTOMS)
-        if admissions and isinstance(errors[0], TrainError) and "KeyError" in errors[0].what:
-            return Verdict(SAID_WHY, admissions[0])  # The script misses what a hook on another machine has collected.
         is_refusal |= "ran out of memory" in errors[0].what  # The run has ended with the program's own error.
         return Verdict(
             SAID_WHY if is_refusal else WRONG, f"{type(errors[0]).__name__}: {errors[0].what}".splitlines()[0]
@@ -55,7 +49,7 @@ def verdict_of(reports, expected):
     results = [reports[0].result, *(each.result for each in reports[1:] if each.result is not None)]
     if not (difference := next(filter(None, (_first_difference(each, expected) for each in results)), "")):
         return Verdict(EQUAL, next((line for line in reversed(reports[0].messages)), ""))
-    return Verdict(SAID_WHY, admissions[0]) if admissions else Verdict(WRONG, difference)
+    return Verdict(WRONG, difference)
 
 
 def reduce(machines, program, way, verdict):

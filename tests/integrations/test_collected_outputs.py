@@ -7,7 +7,7 @@ import torch
 import transformers
 from torch import nn
 
-from paceline.errors import ModelError
+from paceline.errors import CheckFailed, ModelError
 from paceline.model import trees
 from tests.integrations import test_pipeline
 from tests.support.pipelines import VOCABULARY
@@ -136,7 +136,7 @@ def test_a_request_from_inside_forward_is_followed_or_refused():
         pair.compare({})
 
     run_way("shares", rank)
-    with pytest.raises(ModelError, match="starts to ask for output_attentions after its first call"):
+    with pytest.raises(CheckFailed, match="starts to ask for output_attentions after its first call"):
         run_way("pipeline", rank)
 
 
@@ -152,7 +152,7 @@ class LateReader(nn.Module):
         return (output.last_hidden_state if self.layer is None else output.hidden_states[self.layer])[..., 0]
 
 
-def test_hidden_states_that_forward_starts_to_ask_for_warn_and_keep_the_loss(capfd):
+def test_hidden_states_that_forward_starts_to_ask_for_fail_a_check():
     model, batch = build("bert")
 
     def rank(split):
@@ -163,5 +163,5 @@ def test_hidden_states_that_forward_starts_to_ask_for_warn_and_keep_the_loss(cap
             torch.testing.assert_close(*losses)
             sum(losses).backward()
 
-    run_way("pipeline on one host", rank)
-    assert "starts to ask for hidden states" in capfd.readouterr().err
+    with pytest.raises(CheckFailed, match="starts to ask for output_hidden_states after its first call"):
+        run_way("pipeline on one host", rank)

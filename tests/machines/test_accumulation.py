@@ -12,11 +12,10 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from paceline.errors import ModelError, ScriptError
+from paceline.errors import CheckFailed, ModelError, ScriptError
 from paceline.job import Job
 from paceline.parallel.sharing import delays
 from paceline.parallel.split_model import SplitModel
-from paceline.parallel.turns import passes as turns
 from paceline.parallel.turns.delay_audit import DelayAudit
 from paceline.parallel.turns.rotation import Rotation
 from tests.support.ranks import run_ranks
@@ -592,15 +591,15 @@ class Growing(nn.Module):
         return x
 
 
-def test_a_change_that_begins_after_machines_have_run_ahead_is_reported():
+def test_a_change_that_begins_after_machines_have_run_ahead_fails_a_check():
     def run(mesh, split):
-        notices, data = [], batches()
-        turns.notice, data[1][2] = notices.append, torch.ones(2, 9, dtype=torch.int64)
+        data = batches()
+        data[1][2] = torch.ones(2, 9, dtype=torch.int64)
         data[0][1] = data[0][1][:, :3]
         train(model := Model(middle=Growing()), unread, data, split(model).finish_gradients)
-        return notices
 
-    assert ["has begun to change" in each for found in on_machines("turns", run) for each in found] == [True]
+    with pytest.raises(CheckFailed, match="a forward pass has begun to have side effects"):
+        on_machines("turns", run)
 
 
 def test_dropout_differs_between_passes_and_repeats_with_the_random_state():

@@ -7,9 +7,10 @@ import pytest
 import torch
 from torch import nn
 
+from paceline.errors import CheckFailed
 from paceline.job import Job
+from paceline.parallel.findings import Precaution
 from paceline.parallel.split_model import SplitModel
-from paceline.parallel.turns import black_box
 from tests.support.ranks import run_ranks
 
 PASSES, STEPS = 4, 6
@@ -29,17 +30,17 @@ class Model(nn.Module):
         return scale * self.layers(x).square().mean()
 
 
-def train(mesh, build, offers=True, between=lambda model, step: None, large_step=None):
-    """Act as Trainer does. Return the model's state with the losses, the steps that skipped batches, and warnings."""
+def train(mesh, build, offers=True, between=lambda model, step: None, large_step=None, precautions=()):
+    """Act as Trainer does. Return the model's state with the losses, and the steps that skipped batches."""
     torch.manual_seed(0)
     random.seed(0)
     model = build().double()
     data = torch.randn(STEPS, PASSES, 4, 4).double()
-    losses, skipping, warnings = [], set(), []
+    losses, skipping = [], set()
     if mesh:
         job = Job(machines=2, parallel={"turns": [1, 1]})
         mesh.parallel = job.parallel
-        black_box.notice = warnings.append
+        mesh.circumstances.precautions = frozenset(precautions)
         split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1.0)
     for step, batches in enumerate(data):
         between(model, step)
@@ -64,7 +65,7 @@ def train(mesh, build, offers=True, between=lambda model, step: None, large_step
                 each -= 0.001 * each.grad
         model.zero_grad()
     state = {name: each.clone() for name, each in model.state_dict().items()}
-    return (state, [float(read()) for read in losses], model.calls), sorted(skipping), warnings
+    return (state, [float(read()) for read in losses], model.calls), sorted(skipping)
 
 
 def on_machines(*args, **kwargs):
@@ -88,10 +89,10 @@ def thaw_norm(model, step):
     ids=["plain", "buffers", "attribute", "python's generator", "effects switched on", "harmless change"],
 )
 def test_only_passes_without_effects_are_skipped_and_all_equal_one_process(build, options, skipping):
-    expected, _, _ = train(None, build, **options)
-    for found, skipped, warnings in on_machines(build, **options):
+    expected, _ = train(None, build, **options)
+    for found, skipped in on_machines(build, **options):
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
-        assert (skipped, warnings) == (skipping, [])
+        assert skipped == skipping
 
 
 def test_skipping_changes_no_bit_even_with_dropout():
@@ -100,7 +101,13 @@ def test_skipping_changes_no_bit_even_with_dropout():
     torch.testing.assert_close(skipping[0], careful[0], rtol=0, atol=0)
 
 
-def test_an_effect_in_one_late_step_is_reported_and_ends_the_skipping():
-    for _, skipped, warnings in on_machines(lambda: Model(habit="counts large batches"), large_step=2):
-        assert "may differ from one process" in warnings[0]
-        assert skipped == [1, 2]
+def test_an_effect_in_one_late_step_fails_a_check_and_is_right_without_shortcuts():
+    def build():
+        return Model(habit="counts large batches")
+
+    with pytest.raises(CheckFailed, match="a training pass has begun to have side effects"):
+        on_machines(build, large_step=2)
+    expected, _ = train(None, build, large_step=2)
+    for found, skipped in on_machines(build, large_step=2, precautions=[Precaution.NO_SHORTCUTS]):
+        torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
+        assert skipped == []

@@ -11,6 +11,7 @@ from torch.nn import functional as F
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
+from paceline.errors import CheckFailed
 from paceline.parallel.divided import audits, bodies, division, mixing
 from paceline.parallel.sharing import audit_schedule, outputs
 from tests.support.ways import run_way
@@ -259,13 +260,10 @@ class Hidden(Model):
     __module__ = "torch.nn"
 
 
-def test_a_scheduled_audit_ends_a_division_and_names_the_earlier_updates():
+def test_a_scheduled_audit_that_comes_too_late_fails_a_check():
     make = lambda: Hidden(lambda model, h, _: h + max(0, model.calls - 3) * h.mean(0))  # noqa: E731
-    _, _, (warnings, _) = divide(make, TIME_SHARE=1e9, _SETTINGS=())  # Its counter causes no audits then.
-    assert warnings == [
-        "an audit found that Hidden cannot be divided as before: the model's output for an example depends on the "
-        "other examples of the batch. Later passes are right, but update 3 may differ from one process"
-    ]
+    with pytest.raises(CheckFailed, match="Hidden cannot be divided as before: the model's output for an example"):
+        divide(make, TIME_SHARE=1e9, _SETTINGS=())  # Its counter causes no audits then.
     assert_exact(make, TIME_SHARE=1e9)  # That audit comes before the first update with the coupling.
 
 

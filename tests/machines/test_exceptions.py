@@ -60,7 +60,7 @@ def build():
     return nn.Sequential(*(Block(WIDTH, WIDTH) for _ in range(3)), nn.Linear(WIDTH, CLASSES)).double()
 
 
-def fit(model, split, place, is_faulty=True, rows=3, uses_backward=False):
+def fit(model, split, place, is_faulty=True, rows=3, uses_backward=False, resets=False):
     """Catch every exception, as a careless loop does. The bad pass has `rows`, and the others have 3."""
     generator = torch.Generator().manual_seed(1)
     caught = []
@@ -87,6 +87,8 @@ def fit(model, split, place, is_faulty=True, rows=3, uses_backward=False):
                 loss_of(x).backward()
         except Exception as error:
             caught.append(type(error).__name__)
+            if resets:
+                model.zero_grad()
         Fault.place = None
         if index % PASSES == PASSES - 1:
             if split:
@@ -108,7 +110,6 @@ def on_machines(way, place, faulty=None, **options):
     def rank(mesh):
         mesh.parallel = job.parallel
         link_mesh.PATIENCE_S = 0.2
-        gradients.notice = (notices := []).append
         model = copy.deepcopy(initial)
         split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, float)
         # The runtime passes a machine's failure on to the others.
@@ -123,7 +124,7 @@ def on_machines(way, place, faulty=None, **options):
 
         mesh.deliver = on_message
         try:
-            return *fit(model, split, place, faulty in (None, mesh.rank), **options), notices
+            return fit(model, split, place, faulty in (None, mesh.rank), **options)
         except PacelineError as error:
             return error.what
 
@@ -208,12 +209,13 @@ def test_an_exception_in_one_machines_own_code_ends_the_run(way):
 
 
 @pytest.mark.parametrize("way", ["turns", "shares"])
-def test_a_gradient_hook_that_raises_keeps_the_earlier_passes_and_warns(way):
-    _, expected = fit(build(), None, "hook")
-    for caught, weights, notices in on_machines(way, "hook"):
-        assert caught == ["OutOfMemoryError"]
-        torch.testing.assert_close(weights["3.bias"], expected["3.bias"], rtol=0, atol=1e-10)
-        assert notices == [gradients.DROPPED_PASS]
+def test_a_loop_goes_on_if_it_resets_the_gradients_after_a_hook_has_raised(way):
+    assert_goes_on(way, "hook", resets=True)
+
+
+@pytest.mark.parametrize("way", ["turns", "shares"])
+def test_the_gradients_of_a_pass_whose_hook_has_raised_make_no_update(way):
+    assert_ends(on_machines(way, "hook"), gradients.DROPPED_PASS)
 
 
 def test_machines_that_wait_for_each_other_raise_but_a_slow_one_is_awaited():

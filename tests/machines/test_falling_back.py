@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.errors import ScriptError
+from paceline.errors import CheckFailed, ScriptError
 from paceline.parallel.automatic.ways import Way
 from tests.machines.choosing import on_machines
 
@@ -260,20 +260,15 @@ def test_a_counter_in_forward_rules_out_a_pipeline():
     assert "machine 1 stays idle, because forward() updates `calls` in every call" in said
 
 
-def test_a_model_that_needs_a_pipeline_gets_a_warning_about_its_counter():
-    class Harmless(nn.Linear):
-        calls = 0
-
-        def forward(self, x):
-            self.calls += 1
-            return super().forward(x)
-
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_model_that_needs_a_pipeline_counts_its_calls_without_micro_batches(micro_batches):
     def build():
-        return nn.Sequential(*(Harmless(256, 256) for _ in range(8)))
+        return nn.Sequential(*(Counting(256, 256) for _ in range(8)))
 
-    ways, said = on_machines(training(build, width=256), memory=(7 * 10**6, 7 * 10**6))
-    assert ways[-1].cuts
-    assert "forward() updates `calls` in every call, and a pipeline runs parts of it several times" in said
+    way = Way("pipeline", (0, 1), cuts=(4,), micro_batches=micro_batches)
+    ways, said = on_machines(training(build, width=256), [way], memory=(7 * 10**6, 7 * 10**6))
+    assert ways[-1] == way
+    assert ("without micro-batches, which is slower: forward() updates `calls`" in said) == (micro_batches > 1)
 
 
 class Remembering(nn.Linear):
@@ -312,7 +307,7 @@ def test_a_number_stays_behind_with_the_cache_that_it_describes():
     assert (ways[1], ways[-1]) == (whole_batches, Way("alone"))
 
 
-def test_turns_with_a_penalty_warn_of_a_hook_once_and_then_compute_whole_passes():
+def test_turns_with_a_penalty_fail_a_check_if_a_hook_would_get_its_gradient_in_parts():
     class Clipping(nn.Linear):
         limit = float("inf")
 
@@ -333,12 +328,11 @@ def test_turns_with_a_penalty_warn_of_a_hook_once_and_then_compute_whole_passes(
         return layers(Clipping(6, 6))
 
     turns = Way("turns", (0, 1), shares=(1, 1))
-    ways, said = on_machines(training(build, penalize, start=2), [turns])
-    assert ways[1] == turns
-    assert "a gradient hook gets its gradient in two parts" in said
+    with pytest.raises(CheckFailed, match="give a gradient hook its gradient in two parts"):
+        on_machines(training(build, penalize, start=2), [turns])
 
 
 @pytest.mark.parametrize("way", [DIVIDED, PIPELINE, Way("turns", (0, 1), shares=(1, 1))], ids=lambda way: way.kind)
-def test_a_penalty_on_ordinary_layers_causes_no_warning(way):
-    _, said = on_machines(training(layers, weight_penalty, start=2), [way])
-    assert "may differ" not in said
+def test_a_penalty_on_ordinary_layers_fails_no_check(way):
+    ways, _ = on_machines(training(layers, weight_penalty, start=2), [way])
+    assert ways[1] == way

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from paceline.errors import CheckFailed
 from paceline.parallel import trials
 from paceline.parallel.audit import gradients
 from paceline.parallel.divided import bodies, passes
@@ -116,13 +117,15 @@ def fit(make, split=None, step_of=plain_loop, shape=(ROWS, WIDTH), steps=STEPS):
 
 
 def share(way, make, plant=lambda: None, time_share=1e9, **options):
-    """Return the leader's weights and warnings, and the number of its audits' passes."""
+    """Return the leader's weights, what it has said about its checks, and the number of its audits' passes."""
 
     def rank(split):
         warnings = queue.SimpleQueue()
-        handler = logging.Handler(logging.WARNING)
+        handler = logging.Handler()
+        handler.addFilter(lambda record: record.levelno >= logging.WARNING or record.name == "paceline.parallel.mesh")
         handler.emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
+        logging.getLogger("paceline").setLevel(logging.INFO)
         audit_schedule.TIME_SHARE = time_share
         runs = queue.SimpleQueue()
         run = gradients._run
@@ -172,9 +175,7 @@ def test_a_loss_function_is_audited_too(way):
 @pytest.mark.parametrize("way", ["shares", "pipeline"])
 def test_a_changed_attribute_causes_an_audit_at_once(way):
     make = routed(balanced(1.0, start=4))
-    weights, warnings, _ = share(way, make)
-    assert_same(weights, make)
-    assert not any("may differ" in each for each in warnings)
+    assert_same(share(way, make)[0], make)
 
 
 @pytest.mark.parametrize("way", ["shares", "pipeline"])
@@ -184,10 +185,9 @@ def test_the_first_change_is_audited_without_any_budget(way):
 
 
 @pytest.mark.parametrize("way", ["shares", "pipeline"])
-def test_a_later_mismatch_names_the_updates_that_may_differ(way):
-    _, (warning,), _ = share(way, routed(balanced(1.0, start=5)), hide_attributes, steps=8)
-    assert "the gradient of " in warning
-    assert warning.endswith("Later passes are right, but updates 3 to 7 may differ from one process")
+def test_a_mismatch_after_passes_without_an_audit_fails_a_check(way):
+    with pytest.raises(CheckFailed, match=r"an audit found that .* the gradient of "):
+        share(way, routed(balanced(1.0, start=5)), hide_attributes, steps=8)
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -281,8 +281,8 @@ def test_a_small_balancing_loss_is_found_in_bfloat16_with_dropout(way):
     def make():
         return nn.Sequential(nn.Dropout(0.2), *routed(balanced(0.01, start=2))()).bfloat16()
 
-    _, (warning,), _ = share(way, make, hide_attributes)
-    assert "the backward pass adds a term of its own" in warning
+    with pytest.raises(CheckFailed, match="the backward pass adds a term of its own"):
+        share(way, make, hide_attributes, steps=8)
 
 
 def test_a_fault_in_the_division_itself_is_found():
@@ -317,11 +317,11 @@ class Failing(torch.autograd.Function):
     [(torch.OutOfMemoryError("out of memory"), "is too large to audit"), (ValueError("odd"), "(ValueError: odd)")],
     ids=["memory", "other"],
 )
-def test_an_audit_that_fails_on_one_machine_says_so_and_training_goes_on(way, rows, error, words):
+def test_an_audit_that_fails_on_one_machine_ends_the_division(way, rows, error, words):
     make = routed(lambda _, x, shares: Failing.apply(x, rows, error))
-    weights, (warning,), _ = share(way, make)
-    assert words in warning
-    assert warning.endswith("its gradients are not compared with one process's")
+    weights, said, _ = share(way, make)
+    assert words in said[0]
+    assert said[0].endswith("No update was affected")
     assert_same(weights, make)
 
 
@@ -361,26 +361,19 @@ class Rescale(torch.autograd.Function):
     backward = staticmethod(lambda ctx, gradient: gradient * Rescale.factor)
 
 
-def test_a_delay_that_changes_a_gradient_is_found_and_ended():
+def test_a_delay_that_changes_a_gradient_fails_a_check():
     def overlook_the_number():
         delays.is_self_contained = lambda _: True
 
-    def step_of(model, x, parted):
+    def step_of(model, x, _):
         is_late = model[1].step >= 1
         for rows in x.chunk(4):
             model(rows).sin().mean().backward()
             Rescale.factor = 1 + is_late * (Rescale.factor % 3)
-        if parted:
-            parted.finish_gradients()
-            assert parted.shared.steps() < 2 or not any(each.audit.allows_delays for each in histories(parted))
-
-    def histories(parted):
-        return parted.adaptive.arrangement.runner._histories.values()
 
     make = routed(lambda _, x, shares: Rescale.apply(x))
-    weights, (warning,), _ = share("turns", make, overlook_the_number, step_of=step_of)
-    assert "a delay changes the gradient of" in warning
-    assert_same(weights, make, step_of=step_of)
+    with pytest.raises(CheckFailed, match="a delay changes the gradient of"):
+        share("turns", make, overlook_the_number, step_of=step_of)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["float32", "bfloat16"])
@@ -421,7 +414,7 @@ def test_lightnings_current_hook_does_not_use_up_the_audit_of_the_first_change()
     module._current_fx_name = "training_step"
     module.penalty = 0.0
     audits = audit_schedule.Schedule(audit_schedule.Budget(mesh=None))
-    audits.remember_attributes(module)
+    audits.remember_settings(module, module.forward)
     module._current_fx_name = "backward"
     assert not audits.wants_audit
     module.penalty = 0.1

@@ -117,8 +117,7 @@ def train_without_memory(worker):
         optimizer_script.train(worker)
 
 
-def test_stages_that_cannot_hold_a_coupled_optimizer_refuse_it(tmp_path, capfd):
+def test_stages_that_cannot_hold_a_coupled_optimizer_refuse_it(tmp_path):
     settings = {"runs": tmp_path, "threads": 1, "progress": False, "machines": 2, "pipeline": 2}
-    with pytest.raises(OptimizerError, match="Prodigy cannot train a split model"):
+    with pytest.raises(OptimizerError, match=r"Prodigy .* the stages lack the memory to step all weights"):
         paceline.launch(train_without_memory, args={"optimizers": ["prodigy"]}, **settings)
-    assert "lack the memory to step all weights" in capfd.readouterr().err

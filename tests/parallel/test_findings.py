@@ -24,13 +24,17 @@ def test_a_suspect_step_returns_with_the_findings_precaution(precaution):
     ("precaution", "run"),
     [
         (None, Circumstances(may_restart=True)),
-        (Precaution.WHOLE_BATCHES, Circumstances(may_restart=False)),
         (Precaution.ALONE, Circumstances(may_restart=True, fits_alone=False)),
         (Precaution.NO_SHORTCUTS, Circumstances(frozenset({Precaution.NO_SHORTCUTS}), True, fits_alone=False)),
     ],
 )
 def test_a_run_without_a_right_way_stops(precaution, run):
     assert decide(finding(precaution), run) == Decision(Outcome.STOP)
+
+
+def test_a_run_that_cannot_restart_stops_with_the_precaution_for_its_resume():
+    decision = decide(finding(Precaution.WHOLE_BATCHES), Circumstances(may_restart=False))
+    assert decision == Decision(Outcome.STOP, Precaution.WHOLE_BATCHES)
 
 
 @pytest.mark.parametrize("fits_alone", [False, True])

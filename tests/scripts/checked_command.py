@@ -41,8 +41,11 @@ def train(worker):
         FAULTS[fault]()
         if "audited" not in sys.argv:  # The check must find the fault by itself.
             from paceline.parallel.divided import bodies
+            from paceline.parallel.sharing.sum_check import SumCheck
+            from paceline.split_worker.loop.immediate_clipping import ImmediateClipper
 
             bodies.find_mismatch = lambda *_: ""
+            SumCheck.verify = ImmediateClipper._check_scaling = lambda *_: None
     if "unseeded" in sys.argv:
         torch.manual_seed(int(np.random.default_rng().integers(2**31)))
     model = Model(0.2 if "dropout" in sys.argv else 0.0)

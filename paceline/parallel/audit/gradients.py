@@ -23,7 +23,6 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from paceline.errors import ModelError, PacelineError
-from paceline.log import notice
 from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision, has_full_precision
 from paceline.parallel.audit.operators import Operators
@@ -162,6 +161,10 @@ class Mismatch(Exception):
     """All ranks raise it if a pass shows by itself that the way cannot keep the result."""
 
 
+class Unauditable(ModelError):
+    """All ranks raise it if an audit's passes cannot run. A way that needs the audit must then end."""
+
+
 class _Failed(Exception):
     """All ranks raise it when a pass has failed on one."""
 
@@ -169,7 +172,8 @@ class _Failed(Exception):
 def find_mismatch(rehearsal: Rehearsal, shared: SharedModel) -> str:
     """Return which gradient differs from the plain computation, or nothing. All ranks call this, and agree.
 
-    If the passes cannot run, a warning says that the gradients stay unchecked.
+    Raises:
+        Unauditable: The passes cannot run.
     """
     shared.mesh.barrier("an audit")  # Another machine may still need this one's gradients.
     try:
@@ -178,12 +182,9 @@ def find_mismatch(rehearsal: Rehearsal, shared: SharedModel) -> str:
     except Mismatch as mismatch:
         return str(mismatch)
     except _Failed as failure:
-        gc.collect()  # The error's traceback forms a cycle with the activations, and the real pass needs their memory.
-        name = type(rehearsal.module).__name__
         reason = "is too large to audit" if is_out_of_memory(failure) else f"cannot be audited ({failure})"
-        if shared.mesh.is_leader:
-            notice(f"{name} {reason}, so its gradients are not compared with one process's")
-        return ""
+    gc.collect()  # The error's traceback forms a cycle with the activations, and the real pass needs their memory.
+    raise Unauditable(f"{type(rehearsal.module).__name__} {reason}")
 
 
 def _compare(rehearsal: Rehearsal, shared: SharedModel, scale: float) -> str:

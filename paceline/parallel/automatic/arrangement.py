@@ -122,6 +122,7 @@ class Arrangement:
         """Hand all further calls to this way, whose weights are in place."""
         for runner in self.runners.values():
             runner.deactivate()
+        self._mesh.closing_audits.clear()
         self.way = way
         self.kind = KINDS[way.kind]
         self.runner = self._runner_of(way)

@@ -23,6 +23,7 @@ from paceline.parallel.automatic.memory_watch import MemoryWatch
 from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
 from paceline.parallel.automatic.ways import Prediction, Profile, SideCall, Way
 from paceline.parallel.divided.cost import DivisionCost
+from paceline.parallel.findings import Precaution
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.sharing.micro_batches import Workload
@@ -39,6 +40,9 @@ RESUMED = "continuing as the checkpoint did: "
 NEW_CALL = "a new kind of call of the model"
 
 NO_OWN_PASSES = "every machine must compute each whole pass, as when forward() keeps a tensor outside its output"
+
+FAILED_CHECK = "a check has failed earlier in this run"
+FAILED_CHECK_FIX = "correct the cause that it has named, and start a new run"
 
 Ranking = Callable[[Profile], list[Prediction]]
 
@@ -235,6 +239,9 @@ class Chooser:
         if self._has_begun:
             return
         self._has_begun = True
+        if Precaution.ALONE in self._mesh.circumstances.precautions:
+            self._fall_back(ModelError(FAILED_CHECK, FAILED_CHECK_FIX))
+            return
         began_s = time.monotonic()
         arrangement = self._arrangement
         continues = self.keeps_way and arrangement.kind.takes_whole_passes
@@ -253,6 +260,9 @@ class Chooser:
         """Choose or review the way. Raises ModelError if no way fits in the machines' memory."""
         began_s = time.monotonic()
         self.begin(work)
+        if self._mesh.size == 1:  # A precaution has left the work to the leader.
+            return
+        self._mesh.closing_audits.run(is_last_chance=True)  # The way may end here.
         if self._outline is not None:
             self._time_steps(self._outline, work, caller, began_s)
         elif self._profile is None and (self.awaits_step or not self._measured):

@@ -90,7 +90,7 @@ class Recomputations:
         # Autograd visits every shared pass, because its graph does not show which of them have used these weights.
         watched = [self.shared.model] if self.shared.open_passes else []
         try:
-            with reach.warning_of_writes(watched, "torch.autograd.grad()"):
+            with reach.checking_writes(watched, "torch.autograd.grad()", self.shared.mesh):
                 found = self.shared.collector.grad(outputs, inputs, **options)
         finally:
             self.terms = {}
@@ -151,7 +151,7 @@ class _SharedPass:
             outputs = self._recompute(call, trees.map_tensors(Tensor.clone, arguments), reason)
         roots = [outputs[index] for index in given]
         if creates_graph:
-            script_graph.warn_of_two_graphs(roots, inputs, has_hooks=count_hooks() != earlier_hooks)
+            script_graph.check_two_graphs(roots, inputs, self._shared.mesh, has_hooks=count_hooks() != earlier_hooks)
         with using_shards(), self._shared.interceptor.computing(), DisableTorchFunctionSubclass():
             if reason == REPEATS_BACKWARD:
                 for each in inputs:

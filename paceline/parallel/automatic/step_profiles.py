@@ -24,6 +24,7 @@ from paceline.parallel.automatic.side_calls import SideCalls
 from paceline.parallel.automatic.step_clock import StepClock
 from paceline.parallel.automatic.sum_compression import sum_shares
 from paceline.parallel.automatic.ways import Profile, SideCall
+from paceline.parallel.findings import FAILED_AUDIT, Precaution
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.memory import MARGINS
 from paceline.parallel.sharing.messages import INT8_SCALE
@@ -153,6 +154,8 @@ class StepProfiles:
         profile.has_other_models = bool(self._arrangement.frozen) or len(self._shared.interceptor.roots) > 1
         if trees.differentiable(work.batch):
             profile.obstacles["turns"] = "an input of the model needs its gradient"
+        if Precaution.WHOLE_BATCHES in self._shared.mesh.circumstances.precautions:
+            profile.obstacles |= dict.fromkeys(("divided", "micro-batches"), FAILED_AUDIT)
         return self._avoiding_pipeline(profile) if self.pipeline_drawback else profile
 
     def _avoiding_pipeline(self, profile: Profile) -> Profile:

@@ -13,12 +13,14 @@ from torch import nn
 from paceline.errors import ModelError
 from paceline.model import trees
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.audit.gradients import find_mismatch
+from paceline.parallel.audit.gradients import Unauditable, find_mismatch
+from paceline.parallel.closing_audits import CallModes
 from paceline.parallel.divided import audits, rows, submodules
 from paceline.parallel.divided.audits import Audits
 from paceline.parallel.divided.division import Division, find_division, trial_parts
 from paceline.parallel.divided.rehearsal import BodyRehearsal
 from paceline.parallel.divided.site import Site
+from paceline.parallel.findings import FAILED_AUDIT, Finding, Precaution
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import is_plain
 from paceline.parallel.sharing import micro_batches
@@ -87,6 +89,8 @@ class Bodies:
             schedule = Audits(self._shared.audit_budget, audits.FIRST_PASSES if site.has_gradients else 1)
             body = self._by_kind[site.kind] = Body(None, schedule, self._drawn.setdefault(site.module, set()))
             try:
+                if Precaution.WHOLE_BATCHES in self._mesh.circumstances.precautions:
+                    raise ModelError(FAILED_AUDIT)
                 self._adopt(body, self._try(site), site)
                 body.tried_call = self._identify(site, trial_parts(micro_batches.count_rows(site.work.batch)))
             except ModelError as error:
@@ -107,6 +111,7 @@ class Bodies:
         # The trial of a small batch has just made this very comparison.
         is_repetition = body.tried_call is not None and body.tried_call == self._identify(site, parts)
         body.tried_call = None
+        self._mesh.closing_audits.drop(body)
         is_whole_audit = body.audits.covers_gradients or not is_scheduled or not site.has_gradients
         found = division
         try:  # Small parts expose a selection among examples, and the real ones a path that depends on the data.
@@ -123,18 +128,42 @@ class Bodies:
             body.division = None
             body.reason = error.what
             self.failures += 1
-            self._report(site, body, is_scheduled or (bool(problem) and error.what != problem))
+            if isinstance(error, Unauditable):
+                self._mesh.on_finding(Finding(f"{error.what}, so it is not divided", "", last_right_step=None))
+            # A new path has not affected the earlier passes, and nor has a problem for which each of them was checked.
+            elif is_scheduled or (problem and error.what != problem):
+                self._report(site, body, division, parts, error.what)
             return False
         body.audits.on_audit(time.monotonic() - began_s, is_scheduled)
         if is_whole_audit:
-            body.audits.remember_attributes(site.module)
+            body.audits.remember_settings(site.module, site.work.function)
         if is_same and body.drawn.issuperset(found.drawn):
             division.is_random |= found.is_random
             return True
         if not is_same and is_scheduled:
-            self._report(site, dataclasses.replace(body, reason="its outputs combine in another way"), True)
+            self._report(site, body, division, parts, "its outputs combine in another way")
         self._adopt(body, found, site)
         return False
+
+    def on_unaudited_pass(self, site: Site, parts: Sequence[slice]) -> None:
+        """Keep a training pass's inputs, in case it is the last one before the weights are saved."""
+        body = self.find(site)
+        division = body.division
+        assert division is not None
+        kept = site.with_batch(rows.without_graph(site.work.batch))
+
+        def find_late_mismatch() -> str:
+            try:
+                self._audit_gradients(kept, division, parts)
+            except Unauditable:  # The script may have taken the model apart after training.
+                return ""
+            except ModelError as error:
+                return error.what
+            return ""
+
+        modes = CallModes.of(site.modules, site.training_flags, self._mesh.device)
+        audit = functools.partial(body.audits.audit_latest_pass, type(site.module).__name__, find_late_mismatch)
+        self._mesh.closing_audits.keep(body, modes, audit)
 
     def _audit_gradients(self, site: Site, division: Division, parts: Sequence[slice]) -> None:
         """Raise ModelError if the machines' terms do not add up to the gradient of the whole batch."""
@@ -163,10 +192,21 @@ class Bodies:
         else:
             body.division = division
 
-    def _report(self, site: Site, body: Body, may_be_older: bool) -> None:
-        """A new path has not affected the earlier passes, and nor has a problem for which each of them was checked."""
-        if may_be_older and body.audits.has_unaudited:
-            body.audits.report(f"{type(site.module).__name__} cannot be divided as before: {body.reason}")
+    def _report(self, site: Site, body: Body, division: Division, parts: Sequence[slice], reason: str) -> None:
+        """Raise CheckFailed if the end of this division has come too late for earlier passes."""
+
+        def passes_audit() -> bool:
+            try:
+                found = self._try(site, parts, division)
+                self._audit_gradients(site, division, parts)
+            except ModelError:
+                return False
+            return found.rules == division.rules
+
+        schedule = body.audits
+        if schedule.has_unaudited:
+            last_right_step = schedule.last_right_step(schedule.is_explained_by_settings(passes_audit))
+            schedule.report(f"{type(site.module).__name__} cannot be divided as before: {reason}", last_right_step)
 
     def _try(self, site: Site, parts: Sequence[slice] = (), known: Division | None = None) -> Division:
         work = dataclasses.replace(site.work, batch=None)

@@ -324,7 +324,10 @@ class DividedBatch(WayRunner):
             if not is_audited:
                 return False
         if not self._is_survey:
-            audits.on_pass(self._shared.steps() + 1, is_audited)
+            # A checkpoint after the same step as a call without gradients may already hold what that has led to.
+            audits.on_pass(max(1, self._shared.steps() + site.has_gradients), is_audited)
+            if site.has_gradients and not is_audited and len(parts) > 1:
+                self.bodies.on_unaudited_pass(site, parts)
         return True
 
     def _save_state(self, module: nn.Module) -> ModelState:

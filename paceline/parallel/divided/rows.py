@@ -53,6 +53,19 @@ def for_trial(batch: Any) -> Any:
     return trees.map_tensors(values, batch)
 
 
+def without_graph(batch: Any) -> Any:
+    """Return a batch of leaves that keeps no pass alive. It joins nothing."""
+
+    def leaf(tensor: Tensor) -> Tensor:
+        if not tensor.requires_grad:
+            return tensor
+        if isinstance(tensor, LazyTensor):
+            return LazyTensor(tensor.elements, tensor.base, tensor.device, tensor.geometry).requires_grad_()
+        return tensor.detach().requires_grad_()
+
+    return trees.map_tensors(leaf, batch)
+
+
 def join(parts: Sequence[Tensor | None], sizes: Sequence[int]) -> Tensor | None:
     """Return the gradient of an input from the machines' rows."""
     if not (found := [each for each in parts if each is not None]):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import functools
 from collections.abc import Hashable
 from operator import attrgetter
+from typing import Any
 
 import torch
 from torch import nn
@@ -50,12 +53,23 @@ class Site:
     def reuse_walk(self, other: Site) -> None:
         """Take what `other` has found in the same modules. None of the script's code may have run since."""
         self.modules = other.modules
+        self.training_flags = other.training_flags
         self._module_settings = other._module_settings
+
+    def with_batch(self, batch: Any) -> Site:
+        """Return this call with other inputs."""
+        other = copy.copy(self)
+        other.work = dataclasses.replace(self.work, batch=batch)
+        return other
+
+    @functools.cached_property
+    def training_flags(self) -> bytes:
+        """Whether each of the `modules` is in training mode."""
+        return bytes(map(attrgetter("training"), self.modules))
 
     @functools.cached_property
     def _module_settings(self) -> Hashable:
-        modes = bytes(map(attrgetter("training"), self.modules))
-        return modes, describe_hooks(self.modules[1:]), huggingface.configured_outputs(self.modules)
+        return self.training_flags, describe_hooks(self.modules[1:]), huggingface.configured_outputs(self.modules)
 
     def training_norms(self) -> list[nn.Module]:
         """Return the batch norm layers that use the batch's statistics. Most large models have none to search for."""

@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from torch import Tensor
 
-from paceline.log import notice
+from paceline.errors import ModelError
 from paceline.model.dirty_tracking import BufferWrites
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel.pipeline.plan import Plan
+from paceline.parallel.findings import Finding, Precaution
+from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Plan
 from paceline.parallel.pipeline.probe import check_buffers
 from paceline.parallel.sharing.messages import Channel
 from paceline.parallel.sharing.placement import Placement
@@ -46,7 +47,7 @@ class BufferCopies:
     def planned_pass(self, plan: Plan, micro_batches: int) -> Iterator[None]:
         """Surround a pass, and then update the buffers that the probe has seen this kind of pass change.
 
-        Raises ModelError if the pass repeats an update that the probe could not see. A quantization observer, for
+        Raises CheckFailed if the pass repeats an update that the probe could not see. A quantization observer, for
         example, changes nothing until the weights move or the script switches it on.
         """
         changed = plan.changed_buffers
@@ -63,7 +64,10 @@ class BufferCopies:
         # A layer that all stages hold may come after the last block, where it runs once.
         own = [name for name in before if name not in changed and len(self._placement.holders(name)) == 1]
         updated = [name for name in own if is_updated(self._writes.buffer(name), before[name])]
-        check_buffers(self._placement, updated, micro_batches)
+        try:
+            check_buffers(self._placement, updated, micro_batches)
+        except ModelError as error:
+            self._channel.mesh.on_wrong_step(error.what, error.fix, Precaution.WHOLE_BATCHES)
         self._changing.update(changed)
         self._update(changed)
 
@@ -73,10 +77,9 @@ class BufferCopies:
             if len(self._placement.holders(name)) == 1:
                 self._unforeseen.add(name)
                 if micro_batches > 1:
-                    notice(
-                        f"a forward pass has begun to write to the buffer {name}, once for each of the pipeline's "
-                        "micro-batches, so it may differ from one process"
-                    )
+                    cause = f"a forward pass has begun to write to the buffer {name}, once for each micro-batch"
+                    fix = f"update it in the training loop, or {WHOLE_BATCHES}"
+                    self._channel.mesh.on_wrong_step(cause, fix, Precaution.WHOLE_BATCHES)
 
     @contextlib.contextmanager
     def backward_task(self) -> Iterator[None]:
@@ -109,7 +112,9 @@ class BufferCopies:
         for stage, names in enumerate(unforeseen):
             for name in names:
                 if name in writers:
-                    notice(f"two pipeline stages write to the buffer {name}, so it may differ from one process")
+                    mesh = self._channel.mesh
+                    cause = f"two pipeline stages write to the buffer {name}"
+                    mesh.on_finding(Finding(cause, "update it in the training loop", mesh.count_steps() - 1))
                 writers[name] = stage
         self._copy(self._owners(self._changing) | writers)
 

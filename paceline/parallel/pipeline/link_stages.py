@@ -63,6 +63,10 @@ class StageQueue(BackwardQueue):
     def __len__(self) -> int:
         return len(self.runners)
 
+    @property
+    def bypasses_autograd(self) -> bool:
+        return self.sums_weights and self.plan is not None
+
     def has_room(self, later_stages: int, micro_batches: int) -> bool:
         """Return whether a further pass may start. Two for each later stage keep those and their links busy.
 

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK, Parallel
 from paceline.errors import ModelError, ScriptError
-from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.findings import Finding
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.pipeline import plain_loop
@@ -24,7 +24,7 @@ from paceline.parallel.pipeline.buffers import BufferCopies
 from paceline.parallel.pipeline.link_stages import LinkStageRunner, StageQueue
 from paceline.parallel.pipeline.plan import Plan
 from paceline.parallel.pipeline.probe import Probe
-from paceline.parallel.pipeline.reviews import CallReview, StepFindings
+from paceline.parallel.pipeline.reviews import NO_PARTS, CallReview, StepFindings
 from paceline.parallel.pipeline.stage_assignment import StageAssignment, assign_first_cuts
 from paceline.parallel.pipeline.stages import Span, StageRunner
 from paceline.parallel.pipeline.weight_gradients import WeightGradients
@@ -44,11 +44,6 @@ MAX_SPANS = 4096
 
 LOSS = "loss"
 """The topic on which joined machines get the loss of `worker.backward`."""
-
-COUNTER = (
-    "forward() updates `{}` in every call, and a pipeline runs parts of it several times or on one stage only. That "
-    "number, and whatever uses it, may differ from one process; update it in the training loop"
-)
 
 
 class Pipeline(WayRunner):
@@ -183,6 +178,7 @@ class Pipeline(WayRunner):
         if any(each.has_new_path for each in by_rank):
             for review in self._reviews.values():
                 review.follows_new_path = True
+            self._mesh.closing_audits.run()  # The next step may not take that path again.
         self.buffers.after_step([by_rank[rank].buffers for rank in self._mesh.ranks("pipeline")])
 
     def take_spans(self) -> list[Span]:
@@ -375,9 +371,9 @@ class Pipeline(WayRunner):
     def _prepare(self, work: Workload, caller: object, is_divided: bool = True) -> Plan:
         """Return the plan for a pass that runs now."""
         key = self._kind(work, caller)
-        plan = self._plan(work, key, is_divided)
+        plan = self._avoid_flaw(work, key, self._plan(work, key, is_divided), is_divided)
         if torch.is_grad_enabled():
-            plan = self._review(work, key, plan, is_divided)
+            plan = self._avoid_flaw(work, key, self._review(work, key, plan, is_divided), is_divided)
             if self.assignment.settle(work, plan) and self.queue is not None and isinstance(self._mesh, LinkMesh):
                 self.assignment.spend_spare_memory(self.queue, self._mesh)
             self.shared.gradients.before_forward()
@@ -386,8 +382,7 @@ class Pipeline(WayRunner):
                 self._owned = set(self._placement.parameters(replicated=False).values() if is_overlapped else ())
         elif len(work.parts) > 1:
             plan = self._plans[key][True] = self._reviews[key].before_evaluation(work, plan)
-        if plan.counter:
-            notice(COUNTER.format(plan.counter))
+            plan = self._avoid_flaw(work, key, plan, is_divided)
         self.shared.moves.before_staged_pass()
         self.shared.micro_batches_run += len(work.parts)
         if plan.is_random:
@@ -395,6 +390,22 @@ class Pipeline(WayRunner):
         else:  # The script's stream stays that of one process. Dropout that is turned on later still gets new masks.
             work.seed += self.shared.micro_batches_run
         return plan
+
+    def _avoid_flaw(self, work: Workload, key: Hashable, plan: Plan, is_divided: bool) -> Plan:
+        """Return a plan whose side effects are those of one process. Raises CheckFailed if a pipeline has none."""
+        flaw = plan.flaw
+        if flaw is None:
+            return plan
+        # Without micro-batches, the stages take turns. One machine is as fast, and its script sees every side effect.
+        run = self._mesh.circumstances
+        may_go_alone = run.may_restart and run.fits_alone and len(plan.stages()) > 1
+        if may_go_alone or not flaw.is_within_stage:
+            self._mesh.on_wrong_step(flaw.cause, flaw.fix)
+        if len(work.parts) == 1:
+            return plan
+        self._mesh.on_finding(Finding(f"{NO_PARTS}: {flaw.cause}", flaw.fix, last_right_step=None))
+        self._reviews[key].allows_parts = False
+        return self._plan(work, key, is_divided)
 
     def _review(self, work: Workload, key: Hashable, plan: Plan, is_divided: bool) -> Plan:
         """Return the plan for a training pass, after the checks that are due."""
@@ -464,6 +475,7 @@ class Pipeline(WayRunner):
         self.shared.gradients.settle()
         self.shared.moves.move(functools.partial(self._placement.replicate, layers))
         self._plans.clear()
+        self._mesh.closing_audits.clear()
         return self._probe_call(work)
 
     def _fused_layers(self, error: ModelError) -> list[nn.Module]:

@@ -78,6 +78,18 @@ class Stage(NamedTuple):
     cost: float
 
 
+class Flaw(NamedTuple):
+    """A side effect of a forward pass that a pipeline does not have as one process does.
+
+    Attributes:
+        is_within_stage: Whether it stays inside one stage, which gets it right without micro-batches.
+    """
+
+    cause: str
+    fix: str
+    is_within_stage: bool = False
+
+
 @dataclass
 class Plan:
     """How to pipeline one way of calling the model."""
@@ -91,8 +103,7 @@ class Plan:
     has_self_contained_end: bool = False
     """Whether the code after the last unit only computes the returned value, so that one rank alone can run it."""
     changed_buffers: tuple[str, ...] = ()
-    counter: str = ""
-    """An attribute or variable that every run of `forward` changes further. A pipeline makes several in a pass."""
+    flaw: Flaw | None = None
     has_run: bool = field(default=False, compare=False)
     """Whether a real pass has followed the trials."""
 

@@ -15,13 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError, PacelineError
-from paceline.log import notice
 from paceline.model import trees
 from paceline.model.float32 import full_precision
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.pass_observer import PassObserver, Term
-from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Plan, StageFinished
+from paceline.parallel.pipeline.plan import WHOLE_BATCHES, Call, Flaw, Plan, StageFinished
 from paceline.parallel.script_code import is_script
 from paceline.parallel.sharing import capture_wrappers, huggingface
 from paceline.parallel.sharing.comparison import (
@@ -55,6 +54,11 @@ SAMPLE_ROWS = 2
 
 NOISE = 0.25
 """With nondeterministic kernels, a number that a pass only overwrites may vary by this share of its first change."""
+
+LATE_PARAMETERS = Flaw(
+    "forward() creates parameters inside the blocks, and only their own pipeline stage would have them",
+    "call the model once before creating the optimizer",
+)
 
 Numbers = dict[tuple[str, int], float]
 
@@ -105,7 +109,9 @@ class Probe:
         traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changes.buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
         plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
-        plan.counter = self._find_counter(state, numbers, functools.partial(self._run, work, batched, all_rows))
+        counter = self._find_counter(state, numbers, functools.partial(self._run, work, batched, all_rows))
+        flaws = self._channel.mesh.all_gather("pipeline side effects", whole.flaw, Flaw | None)
+        plan.flaw = next(filter(None, flaws), counter)
         if len(samples) > 1:  # The micro-batches start from the same state as the whole batch.
             reset()
         parts = []
@@ -131,20 +137,27 @@ class Probe:
                     _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
         return plan
 
-    def _find_counter(self, state: ModelState, before: Numbers, repeat: Callable[[], object]) -> str:
-        """Name a number that the latest trial has changed, and that the same rows change once more."""
+    def _find_counter(self, state: ModelState, before: Numbers, repeat: Callable[[], object]) -> Flaw | None:
+        """Find a number that the latest trial has changed, and that the same rows change once more."""
         mesh = self._channel.mesh
         first = state.read_numbers()
         steps = {place: abs(value - before.get(place, 0.0)) for place, value in first.items()}
         steps = {place: step for place, step in steps.items() if step > 0}
         if not any(mesh.all_gather("pipeline counters", bool(steps))):
-            return ""
+            return None
         repeat()
         self._consensus.check()
         second = state.read_numbers()
         further = [each for each, step in steps.items() if abs(second.get(each, math.nan) - first[each]) > NOISE * step]
-        by_rank = mesh.all_gather("pipeline counters", [name for name, _ in further])
-        return min((name for names in by_rank for name in names), default="")
+        staged = [unit.module for unit in self._placement.units.values() if unit.rank is not None]
+        tables = {id(vars(each)) for module in staged for each in module.modules()}
+        by_rank = mesh.all_gather("pipeline counters", [(table in tables, name) for name, table in further])
+        counters = [each for own in by_rank for each in own]
+        if not counters:
+            return None
+        is_within_stage, name = min(counters)
+        cause = f"forward() updates `{name}` in every call, and a pipeline runs parts of it several times"
+        return Flaw(cause, "update it in the training loop", is_within_stage)
 
     def _run(self, work: Workload, batched: list[int], rows: slice, stop: int | None = None) -> _Trial:
         # In the plain loop, a number drawn once per batch would be drawn once per micro-batch. Make that visible.
@@ -164,9 +177,9 @@ class Probe:
             contextlib.suppress(StageFinished),
         ):
             trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)
-        self._placement.check_built(trial.changes.built)
         trial.check_outputs_released()
-        trial.warn_of_collected_tensors()
+        trial.flaw = LATE_PARAMETERS if self._placement.has_built_parameters(trial.changes.built) else None
+        trial.flaw = trial.flaw or trial.find_collecting_hook()
         return trial
 
     def _merge(self, flow: Dataflow, batched: list[int], must_share_draws: bool) -> Plan:
@@ -216,6 +229,7 @@ class _Trial:
         self.flow = flow
         self.outputs: list[Any] = []
         self.changes = Changes()
+        self.flaw: Flaw | None = None
         self.loss = math.nan
         self.terms: list[Term] = []
         self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
@@ -297,16 +311,16 @@ class _Trial:
             if reference() is not None:
                 raise side_channel_error(name)
 
-    def warn_of_collected_tensors(self) -> None:
-        """A hook of the script inside a unit may keep a tensor only to log it, so that is no error."""
+    def find_collecting_hook(self) -> Flaw | None:
+        """Find a hook of the script inside a unit that keeps a tensor."""
         hooked = {index for index, unit in enumerate(self.flow.units) if _has_script_hook(unit.module)}
         if hooked and hooked & self.flow.calls_with_live_tensors():
             gc.collect()
-            for index in sorted(hooked & self.flow.calls_with_live_tensors()):
-                notice(
-                    f"a hook inside {self.flow.units[index].name} keeps a tensor. It runs on only one pipeline stage, "
-                    "once for each micro-batch, so what it collects will differ from one process"
-                )
+        if not (hooked and (found := hooked & self.flow.calls_with_live_tensors())):
+            return None
+        name = self.flow.units[min(found)].name
+        cause = f"a hook inside {name} keeps a tensor, which only one pipeline stage would have, and only in parts"
+        return Flaw(cause, "return that tensor from forward(), or remove the hook")
 
 
 def _has_script_hook(module: nn.Module) -> bool:

@@ -120,7 +120,7 @@ class StageRunner:
         """Call the function. Return the unit outputs after `stop` calls, or without `stop` the function's result."""
         work = self.work
         result = None
-        replay = Replay(self.plan.calls, known, stop, self.channel.device, self.graphs)
+        replay = Replay(self.plan.calls, known, stop, self.channel, self.graphs)
         randomness.seed_torch(work.seed + micro_batch, self.channel.device)
         seed_python(work.seed + (micro_batch if work.is_loss else 0))
         unwrapping = capture_wrappers.removed_afterwards(self._interceptor.modules)
@@ -180,16 +180,17 @@ class Replay:
     """
 
     def __init__(
-        self, calls: Sequence[Call], known: Sequence[Any], stop: int | None, device: torch.device, graphs: StageGraphs
+        self, calls: Sequence[Call], known: Sequence[Any], stop: int | None, channel: Channel, graphs: StageGraphs
     ) -> None:
         self.outputs: list[Any] = []
         self._calls = calls
         self._known = known
         self._stop = stop
         self._graphs = graphs
-        self._device = device
+        self._mesh = channel.mesh
+        self._device = channel.device
         self._position = 0
-        self._missing = torch.full((), torch.nan, device=device, requires_grad=True)
+        self._missing = torch.full((), torch.nan, device=channel.device, requires_grad=True)
         self._missing.register_hook(_reject_gradient)
 
     def __call__(self, invocation: Invocation) -> Any:
@@ -204,7 +205,9 @@ class Replay:
                 f"{what}, which a pipeline cannot divide", f"pass use_reentrant=False, or {CHECKPOINT_FIX}"
             )
         call, is_known = self._calls[index], index < len(self._known)
-        huggingface.check_planned_outputs(call.collected)
+        if output_name := huggingface.find_unplanned_output(call.collected):
+            what = f"forward() or loss_fn starts to ask for output_{output_name} after its first call"
+            self._mesh.on_wrong_step(f"{what}, and a pipeline has planned without them", huggingface.ASK_ALWAYS)
         with randomness.unit_stream(self._device), self._graphs.building(call.unit.name):
             output = self._known[index] if is_known else invocation.compute()
         self._position += 1

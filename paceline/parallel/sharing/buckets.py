@@ -72,6 +72,11 @@ class BucketCoder:
     A sum calls `begin`, then `group` and `pack` any number of times, and `finish` if it succeeds. `discard` ends it.
     """
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether the current sum rounds nothing."""
+        return True
+
     def begin(self, leaves: Mapping[int, Tensor]) -> None:
         """Start a sum. The leaves still show the gradients that the script has left in them."""
 

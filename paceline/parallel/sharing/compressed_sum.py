@@ -59,6 +59,10 @@ class CompressingCoder(BucketCoder):
 
     # A sum ------------------------------------------------------------------------------------------------------------
 
+    @property
+    def is_exact(self) -> bool:
+        return not self._is_active
+
     def begin(self, leaves: Mapping[int, Tensor]) -> None:
         self._is_active = self.codec != "none" and self._is_replicated()
         place = [self._mesh.rank, self._mesh.size]

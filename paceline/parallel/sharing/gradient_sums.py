@@ -64,6 +64,7 @@ class GradientSum:
     def finish(self, passes: int = 0, meanwhile: Callable[[], object] = lambda: None) -> None:
         """Add the sums to the leaves' gradients. `meanwhile` runs while they travel, and must not change them."""
         totals = self._totals(passes, meanwhile)
+        self._verify({index: total for index, (total, _) in totals.items()})
         for index, (total, is_dense) in totals.items():
             leaf = self._leaves[index]
             gradient = total if is_dense else total.to_sparse(1)
@@ -74,6 +75,9 @@ class GradientSum:
         """Forget the leaves and this rank's terms."""
         self._leaves = {}
         self._terms = {}
+
+    def _verify(self, totals: Mapping[int, Tensor]) -> None:
+        """Check the sums before they reach the leaves. Those of `torch.distributed` need no check."""
 
     def _totals(self, passes: int, meanwhile: Callable[[], object]) -> dict[int, tuple[Tensor, bool]]:
         """Return each leaf's dense sum, and whether any of its terms was dense."""

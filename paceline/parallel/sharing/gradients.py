@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.errors import ModelError, PacelineError
-from paceline.log import notice
+from paceline.parallel.findings import Finding
 from paceline.parallel.mesh import Backlog
 from paceline.parallel.sharing import gradient_sums
 from paceline.parallel.sharing.dataflow import outside_use_error
@@ -23,6 +23,7 @@ from paceline.parallel.sharing.link_sum import LinkSum, new_sum
 from paceline.parallel.sharing.messages import Channel, LinkChannel
 from paceline.parallel.sharing.placement import Placement
 from paceline.parallel.sharing.snapshots import Snapshot
+from paceline.parallel.sharing.sum_check import SumCheck
 from paceline.parallel.trials import read_clock
 from paceline.parallel.whole.hooks import PostponedHooks, has_script_hooks
 from paceline.parallel.whole.scope import using_shards
@@ -36,10 +37,8 @@ from paceline.torch_private import (
 
 logger = logging.getLogger(__name__)
 
-DROPPED_PASS = (
-    "the script went on after backward() had raised an exception. The earlier passes' gradients remain, but what that "
-    "pass has added may differ from one process, unless the script has called zero_grad()"
-)
+DROPPED_PASS = "the script uses the gradients of a shared backward pass that has raised an exception"
+DROPPED_PASS_FIX = "call zero_grad() after the exception"
 
 
 class Delay(NamedTuple):
@@ -54,6 +53,11 @@ class BackwardQueue:
     def __len__(self) -> int:
         """Return the number of passes that are unfinished."""
         return 0
+
+    @property
+    def bypasses_autograd(self) -> bool:
+        """Whether it has computed terms of the current sum by formulas of its own."""
+        return False
 
     def work(self) -> bool:
         """Run one task if any is ready, and return whether that was so."""
@@ -106,6 +110,9 @@ class SharedGradients(Backlog):
         self._placement = placement
         self._channel = channel
         self.total = total
+        self._sum_check = SumCheck(self._on_wrong_sum)
+        if isinstance(total, LinkSum):
+            total.check = self._sum_check
         self._guarded = WeakIdKeyDictionary()
         self._known: object = None
         self._named: dict[str, nn.Parameter] = {}
@@ -115,7 +122,8 @@ class SharedGradients(Backlog):
         """The parameters with a gradient that every rank has computed for itself."""
         self.has_common_gradients = self._is_computing = self._is_paused = self.is_timed = False
         self._awaited_task = -1
-        self._has_dropped_pass = False
+        self._incomplete: set[int] = set()
+        """The ids of the parameters whose gradients may have a part of a failed pass, until the script resets them."""
         self.hooks = PostponedHooks()
         self._ended_passes: int | None = None
         """While the hooks wait for the end of the script's backward pass, so do these calls of `after_backward`."""
@@ -257,7 +265,8 @@ class SharedGradients(Backlog):
         was_computing = self._is_computing
         self._is_computing = True
         try:
-            with using_shards(), gradient_sums.GradientSum(self._channel).collecting(self.replicated):
+            unused = gradient_sums.GradientSum(self._channel)
+            with using_shards(), self._sum_check.paused(), unused.collecting(self.replicated):
                 yield
         finally:
             self._is_computing = was_computing
@@ -342,6 +351,10 @@ class SharedGradients(Backlog):
             assert isinstance(self._channel, LinkChannel)
             self._channel.mesh.wait(lambda: not len(self.queue))
 
+    def on_reset(self, parameters: Iterable[Tensor]) -> None:
+        if self._incomplete:
+            self._incomplete.difference_update(map(id, parameters))
+
     def settle(self) -> None:
         if not self.passes or self._is_computing:
             return
@@ -365,8 +378,16 @@ class SharedGradients(Backlog):
                 self.queue.end_gradients()
 
         self.sums += 1
+        if self.queue.bypasses_autograd:
+            self._sum_check.end()
         with self.overhead():
             self.total.finish(passes, meanwhile)
+
+    def _on_wrong_sum(self, index: int) -> None:
+        """Earlier sums have been checked only in samples, so none of them counts as right."""
+        cause = f"the machines' sum of the gradient of {list(self._named)[index]} is not what autograd has computed"
+        fix = "let autograd accumulate the gradients, and do not write to .grad inside a backward pass"
+        self._channel.mesh.on_finding(Finding(cause, fix, last_right_step=0))
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -375,7 +396,8 @@ class SharedGradients(Backlog):
         was_paused = self._is_paused
         self._is_paused = True
         try:
-            yield
+            with self._sum_check.paused():
+                yield
         finally:
             self._is_paused = was_paused
 
@@ -383,9 +405,8 @@ class SharedGradients(Backlog):
     def finish(self) -> None:
         """Complete the gradients, and make them bitwise identical on all ranks. A second call does nothing."""
         self.settle()
-        if self._has_dropped_pass:
-            self._has_dropped_pass = False
-            notice(DROPPED_PASS)
+        if self._incomplete:
+            self._channel.mesh.on_wrong_step(DROPPED_PASS, DROPPED_PASS_FIX)
         placement = self._placement
         names = self._common
         self._common = set()
@@ -426,7 +447,8 @@ class SharedGradients(Backlog):
             yield
         except BaseException:
             self._discard()
-            self._has_dropped_pass = isinstance(self._channel, LinkChannel)
+            if isinstance(self._channel, LinkChannel) and self._channel.mesh.size > 1:
+                self._incomplete = {id(each) for each in self._parameters if each.requires_grad}
             raise
 
     def _discard(self) -> None:

@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.model import trees
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import capture_wrappers
@@ -94,17 +93,9 @@ def _collector() -> Any:
     return getattr(sys.modules.get("transformers.utils.output_capturing"), "_active_collector", None)
 
 
-def check_planned_outputs(planned: Set[str]) -> None:
-    """Raise ModelError if the model collects outputs that the trial passes have not seen, and that would not travel.
-
-    Hidden states only cause a warning. Those of other stages are NaN, and a gradient that reaches them raises.
-    """
-    new = collected_outputs().keys() - planned
-    if inner := sorted(new - {"hidden_states"}):
-        what = f"forward() or loss_fn starts to ask for output_{inner[0]} after its first call"
-        raise ModelError(f"{what}, and a pipeline has planned without them", ASK_ALWAYS)
-    if new:
-        notice(f"forward() starts to ask for hidden states late, so those of other stages may be NaN; {ASK_ALWAYS}")
+def find_unplanned_output(planned: Set[str]) -> str:
+    """Name an output that the model collects although the trial passes have not, so that it would not travel."""
+    return min(collected_outputs().keys() - planned, default="")
 
 
 def record_output(invocation: Invocation, output: Any) -> None:

@@ -33,6 +33,7 @@ from paceline.parallel.sharing.buckets import EARLY_BYTES, BucketCoder, BucketSc
 from paceline.parallel.sharing.gradient_sums import GradientSum
 from paceline.parallel.sharing.link_meter import LinkMeter
 from paceline.parallel.sharing.messages import Channel, LinkChannel
+from paceline.parallel.sharing.sum_check import Samples, SumCheck
 from paceline.parallel.trials import read_clock
 from paceline.torch_private import foreach_add, foreach_add_, post_accumulate_grad_hooks
 
@@ -49,6 +50,7 @@ class _Manifest(msgspec.Struct, array_like=True):
         dense: The leaves for which the machine has a dense term.
         sparse: The leaves for which it has a sparse term.
         line: The line at which the machine's program needs the sum, for error messages.
+        samples: What the `SumCheck` has noted of its gradients.
     """
 
     passes: int
@@ -56,6 +58,7 @@ class _Manifest(msgspec.Struct, array_like=True):
     dense: list[int]
     sparse: list[int]
     line: str = ""
+    samples: Samples = {}
 
 
 class LinkSum(GradientSum):
@@ -78,6 +81,7 @@ class LinkSum(GradientSum):
     Attributes:
         coder: Turns the buckets into messages, and may compress them.
         meter: Posts buckets through the mesh, and times them on the links once it is turned on.
+        check: Verifies the exact sums, if it is set.
     """
 
     _channel: LinkChannel
@@ -86,6 +90,8 @@ class LinkSum(GradientSum):
         super().__init__(channel)
         self.coder = BucketCoder()
         self.meter = LinkMeter(channel.mesh)
+        self.check: SumCheck | None = None
+        self._own_samples: Samples = {}
         self._mesh = channel.mesh
         self._topic = topic
         self._manifest_topic = f"the last {topic}"
@@ -99,6 +105,13 @@ class LinkSum(GradientSum):
     @contextlib.contextmanager
     def collecting(self, leaves: Mapping[int, Tensor], is_last: bool = False) -> Iterator[None]:
         """Add the gradients that arise in the block to this rank's terms. With `is_last`, send them as they arise."""
+        self.include(leaves)
+        watching = contextlib.nullcontext() if self.check is None else self.check.watching(leaves)
+        with watching, self._sending(leaves, is_last):
+            yield
+
+    @contextlib.contextmanager
+    def _sending(self, leaves: Mapping[int, Tensor], is_last: bool) -> Iterator[None]:
         sends_early = is_last and bool(self._mesh.peers)
         if not sends_early:
             self._sent.clear()  # This pass may change terms that an earlier one has sent.
@@ -130,6 +143,8 @@ class LinkSum(GradientSum):
         begins_sum = not self._leaves
         if begins_sum:
             self.coder.begin(leaves)
+            if self.check is not None and self._mesh.peers and self.coder.is_exact:
+                self.check.begin(leaves)
         super().include(leaves)
 
     def is_awaited(self, passes: int) -> bool:
@@ -144,6 +159,9 @@ class LinkSum(GradientSum):
         """Forget the current sum, because it is finished or no longer wanted."""
         super().discard()
         self.coder.discard()
+        if self.check is not None:
+            self.check.end()
+        self._own_samples = {}
         self._sent = set()
         self._manifests = {}
 
@@ -175,6 +193,10 @@ class LinkSum(GradientSum):
         for manifest in self._manifests.values():
             dense.update(manifest.dense)
         return {index: (_laid_out_like(self._leaves[index], total), index in dense) for index, total in totals.items()}
+
+    def _verify(self, totals: Mapping[int, Tensor]) -> None:
+        if self.check is not None:
+            self.check.verify(totals, [self._own_samples, *(each.samples for each in self._manifests.values())])
 
     # Sending ----------------------------------------------------------------------------------------------------------
 
@@ -221,12 +243,14 @@ class LinkSum(GradientSum):
             return
         unsent = {index: term for index, term in self._terms.items() if index not in self._sent}
         buckets = self._buckets(unsent)
+        self._own_samples = {} if self.check is None else self.check.own_samples()
         manifest = _Manifest(
             passes=passes,
             buckets=self._early_buckets + len(buckets),
             dense=[index for index, term in self._terms.items() if not term.is_sparse],
             sparse=[index for index, term in self._terms.items() if term.is_sparse],
             line=program_line(),
+            samples=self._own_samples,
         )
         self._early_buckets = 0
         for peer in self._mesh.peers:

@@ -33,7 +33,7 @@ NOT_SHARED = (
     f"work, and each gets its own output. Faster: {FIX}"
 )
 
-MIXED = f"the stages give different inputs to a call with a cache, so its output may differ from one process; {FIX}"
+MIXED = "the stages of the pipeline give different inputs to a call with a cache, such as generate()"
 
 
 class OwnInputs:
@@ -62,8 +62,10 @@ class OwnInputs:
         is_later_token = any(isinstance(each, huggingface.MissingCache) or each.get_seq_length() for each in caches)
         if is_later_token or self.are_same(call.arguments):
             return False
-        notice(MIXED if call.fills_cache else NOT_SHARED)
-        return not call.fills_cache
+        if call.fills_cache:  # Each stage has the cache of only its own layers, so it cannot serve several inputs.
+            self._mesh.on_wrong_step(MIXED, FIX)
+        notice(NOT_SHARED)
+        return True
 
     def are_same(self, data: Any) -> bool:
         """Return whether all ranks have the same tensors, apart from rounding."""

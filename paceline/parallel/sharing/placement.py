@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError, nearest
-from paceline.log import notice
 from paceline.parallel.quantized import set_values
 from paceline.parallel.spare_weights import SpareWeights
 from paceline.torch_private import DropoutBase, forward_hooks, forward_pre_hooks, own_modules
@@ -124,15 +123,11 @@ class Placement:
         """Return the unit that the parameter or buffer called `name` belongs to, or None if it is replicated."""
         return self._named_owners.get(name)
 
-    def check_built(self, built: Mapping[str, Tensor]) -> None:
-        """Warn if a pass has added a trainable parameter to a unit, which the other ranks would lack."""
+    def has_built_parameters(self, built: Mapping[str, Tensor]) -> bool:
+        """Return whether a pass has added a trainable parameter to a unit, which the other ranks would lack."""
         units = tuple(f"{unit.name}." for unit in self.units.values())
-        for name, tensor in built.items():
-            if isinstance(tensor, nn.Parameter) and tensor.requires_grad and name.startswith(units):
-                notice(
-                    "forward() creates parameters inside the blocks, so only their own pipeline stage has them, and "
-                    "saved weights may lack them; call the model once before creating the optimizer"
-                )
+        trained = [name for name, each in built.items() if isinstance(each, nn.Parameter) and each.requires_grad]
+        return any(name.startswith(units) for name in trained)
 
     @contextlib.contextmanager
     def borrowed(self, unit: Unit, device: torch.device) -> Iterator[None]:

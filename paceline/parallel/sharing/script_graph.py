@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
-from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing.delays import walk_graph
 from paceline.parallel.sharing.known_code import is_known_function
 from paceline.parallel.sharing.lazy_tensor import LazyTensor, with_values
@@ -160,8 +160,8 @@ def differentiate(
     torch.autograd.backward([root for root, _ in pairs], [plain(gradient) for _, gradient in pairs], keeps_graph)
 
 
-def warn_of_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], has_hooks: bool) -> bool:
-    """Warn if `create_graph=True` may change the result of a pass that the machines have repeated, and return whether.
+def check_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], mesh: RankMesh, has_hooks: bool) -> None:
+    """Raise CheckFailed unless `create_graph=True` keeps the result of a pass that the machines have repeated.
 
     A later `backward()` sends one part of each gradient through the shared pass, and the rest through the repeated one.
     PyTorch's own formulas are linear, so the parts add up. A hook or a custom function may clip them, for example.
@@ -175,11 +175,8 @@ def warn_of_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], has_
     functions = list(filter(None, map(custom_function_of, nodes)))
     names = [f"{each.__name__}.backward" for each in functions if not is_known_function(each)]
     if name := "a gradient hook" if has_hooks else min(names, default=""):
-        notice(
-            f"after the first create_graph=True, {name} gets its gradient in two parts. Unless it is linear, this "
-            "step's update may differ from one process. Later steps are right"
-        )
-    return bool(name)
+        cause = f"create_graph=True would give {name} its gradient in two parts, because the machines share its pass"
+        mesh.on_wrong_step(cause, "use PyTorch's own operations there, or --workers 1")
 
 
 def second_backward_error(way: str) -> ScriptError:

@@ -53,6 +53,11 @@ class Takeover:
         mesh.meetings.holds_all = self._holds_all
         mesh.meetings.take_over = self._take_over
 
+    @property
+    def has_happened(self) -> bool:
+        """Whether the leader has dismissed the others."""
+        return bool(self._reason)
+
     def check_has_stages(self, what: str) -> None:
         """Raise TrainError if the other stages of a pipeline have left."""
         if self._forward.is_permanent:

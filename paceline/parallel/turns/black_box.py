@@ -26,18 +26,16 @@ import numpy as np
 import torch
 from torch import nn
 
-from paceline.log import notice
 from paceline.model.random_states import numpy_state
+from paceline.parallel.findings import Precaution
 from paceline.parallel.sharing import micro_batches, randomness
 from paceline.parallel.sharing.shared_model import SharedModel
 from paceline.parallel.sharing.snapshots import Effects, Snapshot
 from paceline.parallel.turns.rotation import Rotation, size_of
 from paceline.parallel.whole.scope import using_shards
 
-LATE_EFFECTS = (
-    "a {} pass has begun to change the model's attributes or buffers, after other machines had continued without that "
-    "change, so this step may differ from one process. Use --workers 1 if it matters"
-)
+LATE_EFFECTS = "a {} pass has begun to have side effects, after other machines had continued without it"
+LATE_EFFECTS_FIX = "change the model's attributes and buffers, or draw random numbers, in every pass or in the loop"
 
 
 class CarefulBatch:
@@ -120,7 +118,7 @@ class BlackBox:
 
     - A change that `_begin_step` finds is harmless. The step takes the careful path.
     - A change that `has_changed` finds after a machine's last pass is a *late effect*. The other machines have already
-      skipped that pass, so paceline can only warn.
+      skipped that pass, so the run repeats the step, and skips no pass from then on.
 
     Attributes:
         rotation: Names the owner of each pass, and counts the passes of this step in `taken`.
@@ -140,7 +138,6 @@ class BlackBox:
         """The model's attributes and buffers at the start of the step."""
         self._weight_stamps: list[Any] = []
         """The weights' version counters and similar marks at the start of the step. Every write changes them."""
-        self._has_late_effects = False
 
     def take(self, batch: Any) -> LibraryPass | None:
         """Assign the pass over a batch to one machine. Return None if every machine must run the library's code."""
@@ -168,7 +165,8 @@ class BlackBox:
         is_unchanged = shared.mesh.broadcast(is_unchanged_here, name="the start of a step")
         # A black-box step sums the machines' gradients only at its end. They cannot wait for that if, for example, the
         # script has gradient hooks, which must see each pass's gradient on every machine.
-        may_skip = is_unchanged and not self._has_late_effects and shared.gradients.can_wait
+        is_allowed = Precaution.NO_SHORTCUTS not in shared.mesh.circumstances.precautions
+        may_skip = is_unchanged and is_allowed and shared.gradients.can_wait
         if shared.pass_check.is_due() or not may_skip:
             self._skippable.clear()  # That includes what has just been learned.
         # The optimizer has written the weights since the snapshot, so their stamps are read anew in each step.
@@ -198,9 +196,8 @@ class BlackBox:
             return not self._snapshot.is_current or self._snapshot.weight_stamps() != self._weight_stamps
 
     def on_late_effects(self) -> None:
-        """Warn that a pass had effects after other machines had skipped it. All later steps take the careful path."""
-        notice(LATE_EFFECTS.format("training"))
-        self._has_late_effects = True
+        """Raise CheckFailed, because a pass had effects after other machines had skipped it."""
+        self.shared.mesh.on_wrong_step(LATE_EFFECTS.format("training"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
 
 
 class LibraryPass:

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError, PacelineError
-from paceline.log import notice
 from paceline.parallel.audit.gradients import Recorder
 from paceline.parallel.audit.sketches import Sketch, relative_distances
+from paceline.parallel.findings import Finding, Precaution
 from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.sharing import randomness, script_graph
 from paceline.parallel.sharing.audit_schedule import Schedule
@@ -40,7 +40,7 @@ class DelayAudit:
     """The audits of one kind of call, among the passes that this machine computes. It never waits for another machine.
 
     Attributes:
-        allows_delays: False once any machine has found a mismatch.
+        allows_delays: False once any machine has lacked the memory for an audit, or has found a mismatch.
     """
 
     def __init__(self, shared: SharedModel) -> None:
@@ -99,7 +99,7 @@ class DelayAudit:
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
-            self._say_too_large()
+            self._end_unchecked_delays()
         return []
 
     def _compare(
@@ -125,7 +125,7 @@ class DelayAudit:
                     raise
                 logger.debug("the delayed pass of an audit failed", exc_info=True)
                 if is_out_of_memory(error):
-                    self._say_too_large()
+                    self._end_unchecked_delays()
                 else:
                     self._end_delays(f"a delayed one fails with {type(error).__name__}")
                 return
@@ -135,11 +135,15 @@ class DelayAudit:
 
     def _end_delays(self, reason: str) -> None:
         self.allows_delays = False
-        self._schedule.report(f"backward passes must run at once, which is slower: {reason}")
+        cause = f"an audit found that backward passes must run at once: {reason}"
+        fix = "pass all that a custom backward function needs through its ctx"
+        last_right_step = self._schedule.last_right_step(is_explained=False)
+        self._shared.mesh.on_finding(Finding(cause, fix, last_right_step, Precaution.NO_SHORTCUTS))
 
-    def _say_too_large(self) -> None:
-        name = type(self._shared.model).__name__
-        notice(f"{name} is too large to audit, so its gradients are not compared with one process's")
+    def _end_unchecked_delays(self) -> None:
+        self.allows_delays = False
+        cause = f"backward passes run at once, because {type(self._shared.model).__name__} is too large to audit"
+        self._shared.mesh.on_finding(Finding(cause, "", last_right_step=None))
 
 
 @contextlib.contextmanager

@@ -10,6 +10,7 @@ import torch
 from paceline.errors import ModelError
 from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.findings import Precaution
 from paceline.parallel.sharing import huggingface, outputs, randomness
 from paceline.parallel.sharing.deliveries import EAGER_BYTES
 from paceline.parallel.sharing.own_inputs import NOT_SHARED
@@ -25,10 +26,7 @@ BATCHES_PER_MACHINE = 4
 MAX_BYTES_PER_S = 5e6
 """Larger results for each second of computing, such as a language model's logits, may be faster to compute again."""
 
-LATE_EFFECTS = (
-    "an evaluation has changed the model or drawn random numbers, although its first batch did not, so the run may "
-    "differ from one process. Use --workers 1 if it matters"
-)
+LATE_EFFECTS = "an evaluation has changed the model or drawn random numbers, although its first batch did not"
 
 
 class EvaluationInTurns:
@@ -56,7 +54,8 @@ class EvaluationInTurns:
         limit_bytes = max(EAGER_BYTES, MAX_BYTES_PER_S * (read_clock(mesh.device) - began_s))
         is_sendable = outputs.can_send(result) and not huggingface.find_caches(result)
         is_small = is_sendable and sum(each.nbytes for each in trees.tensors(result)) <= limit_bytes
-        if all(mesh.all_gather("sharing an evaluation", is_small and self._read_state() == before)):
+        may_share = is_small and Precaution.NO_SHORTCUTS not in mesh.circumstances.precautions
+        if all(mesh.all_gather("sharing an evaluation", may_share and self._read_state() == before)):
             self.group_size = BATCHES_PER_MACHINE * mesh.size
         return result
 
@@ -94,8 +93,7 @@ class EvaluationInTurns:
             failures.update(their_failures)
             has_effects |= their_effects
         if has_effects:
-            notice(LATE_EFFECTS)
-            self.group_size = 0
+            shared.mesh.on_wrong_step(LATE_EFFECTS, "do that in every batch or in none", Precaution.NO_SHORTCUTS)
         if failures:
             first = min(failures)
             if first in errors:

@@ -20,12 +20,11 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.model import trees
+from paceline.parallel.findings import Precaution
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.sharing import micro_batches, outputs, randomness, script_graph
-from paceline.parallel.sharing.delays import count_nodes
 from paceline.parallel.sharing.gradients import BackwardQueue, Delay
 from paceline.parallel.sharing.kept_graphs import KeptGraphs
 from paceline.parallel.sharing.lazy_tensor import with_values
@@ -35,7 +34,13 @@ from paceline.parallel.sharing.resumable import Resumable, Steps, run
 from paceline.parallel.sharing.script_graph import CollectedCall
 from paceline.parallel.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.parallel.sharing.snapshots import Effects, Snapshot, load_buffers
-from paceline.parallel.turns.black_box import LATE_EFFECTS, BlackBox, CarefulBatch, python_random_states
+from paceline.parallel.turns.black_box import (
+    LATE_EFFECTS,
+    LATE_EFFECTS_FIX,
+    BlackBox,
+    CarefulBatch,
+    python_random_states,
+)
 from paceline.parallel.turns.delay_audit import DelayAudit
 from paceline.parallel.turns.replay import Replay
 from paceline.parallel.turns.rotation import Rotation, size_of
@@ -61,8 +66,6 @@ class History:
         number: That of the pass with the `latest` report.
         has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
             checkpoint repeats them.
-        backward_passes: Those that this machine has computed.
-        graph_sizes: The numbers of autograd nodes in its forward passes. A new one means a new path through the code.
         has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
     """
 
@@ -70,8 +73,6 @@ class History:
     latest: Report | None = None
     number: int = 0
     has_plain_backward: bool = False
-    backward_passes: int = 0
-    graph_sizes: set[int] = field(default_factory=set)
     has_raised: bool = False
     kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
 
@@ -97,7 +98,6 @@ class Turn:
         size: See `size_of`.
         batch: Learns what the pass does, if a library has offered its batch.
         tensors: Those of the output, if this machine has computed it.
-        has_new_path: Whether it has then taken a path through the code that no earlier pass there has.
         is_freed: Whether a backward pass has freed its graph.
     """
 
@@ -115,7 +115,6 @@ class Turn:
     batch: CarefulBatch | None
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
-    has_new_path: bool = False
     is_freed: bool = False
 
     def learn(self, report: Report) -> Report:
@@ -161,7 +160,7 @@ class PassesInTurn(WayRunner):
         self._gradients = shared.gradients
         self._histories = defaultdict[Hashable, History](lambda: History(DelayAudit(shared)))
         self._numbers = itertools.count(1)
-        self._has_stopped_sharing = False
+        self._takes_shortcuts = Precaution.NO_SHORTCUTS not in shared.mesh.circumstances.precautions
 
     def activate(self) -> None:
         self._gradients.queue = self.queue
@@ -182,7 +181,7 @@ class PassesInTurn(WayRunner):
         is_checkpointed = top_saved_tensors_hooks(False) is not None
         if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
             return self.whole(call)
-        if self._has_stopped_sharing or self._shared.own_inputs.differ(call):
+        if self._shared.own_inputs.differ(call):
             return self.whole(call)
         steps = self._take_turn(call.forward, call.module, call.module, call.arguments, True)
         return Resumable(steps, _boxing(call.forward))
@@ -195,8 +194,6 @@ class PassesInTurn(WayRunner):
 
     def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
         """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
-        if self._has_stopped_sharing:
-            return function(batch)
         steps = self._take_turn(function, None, caller, ((batch,), {}), may_queue)
         with self._mesh.sharing_exceptions("a forward pass"):
             loss: Tensor = run(Resumable(steps, _boxing(function)))
@@ -207,10 +204,6 @@ class PassesInTurn(WayRunner):
             return self._shared.whole_backward(work, scale)
         torch.autograd.backward(scale(loss := self.loss(work.function, work.batch, caller, may_queue=True)))
         return loss.detach()
-
-    def _stop_sharing(self) -> None:
-        """Let every machine compute the later passes, because the script needs their own graphs."""
-        self._has_stopped_sharing = True
 
     # Forward ----------------------------------------------------------------------------------------------------------
 
@@ -231,13 +224,13 @@ class PassesInTurn(WayRunner):
         handover = Handover(shared.deliveries, turn.owner, attach)
         latest = history.latest
 
-        may_go_ahead = not is_owner and not history.has_raised
+        may_go_ahead = self._takes_shortcuts and not is_owner and not history.has_raised
         if may_go_ahead and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
 
             def on_report(report: Report | None) -> Summary:
                 if report is None:
                     self._mesh.await_failure()
-                return _as_foreseen(turn.learn(report), latest, *found)
+                return self._as_foreseen(turn.learn(report), latest, *found)
 
             delivery = shared.deliveries.expect(turn.owner, on_report)
             self._skip_draws(latest)
@@ -271,6 +264,15 @@ class PassesInTurn(WayRunner):
             return output
         turn.effects = report.effects
         return handover.build(report.summary, output if is_owner else None)
+
+    def _as_foreseen(self, report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:
+        """Check the report of a pass that this machine has not waited for."""
+        if report.summary is None or report.effects or report.has_drawn != latest.has_drawn:
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
+        try:
+            return outputs.check_foreseen(expected, shapes, report.summary)
+        except ModelError as error:
+            self._mesh.on_wrong_step(error.what, error.fix, Precaution.NO_SHORTCUTS)
 
     @contextlib.contextmanager
     def _on_exception(self, turn: Turn, skip_report: Callable[[], object]) -> Iterator[None]:
@@ -312,12 +314,11 @@ class PassesInTurn(WayRunner):
             history=history,
             forecast=shared.forecasts.of(kind, called, before),
             replay=Replay(shared, function, arguments, before),
-            may_queue=may_queue,
+            may_queue=may_queue and self._takes_shortcuts,
             is_loss=called is None,
             size=size,
             batch=self.black_box.careful,
         )
-        turn.replay.on_inexact = self._stop_sharing
         if turn.batch is not None:
             turn.batch.on_forward(size)
         shared.open_passes.add(turn)
@@ -346,7 +347,6 @@ class PassesInTurn(WayRunner):
         kept_graphs = turn.history.kept_graphs
         with using_shards(), self._gradients.timed():
             before = _Surroundings(turn.before, arguments)
-            first_node = count_nodes()
             with (
                 shared.interceptor.computing(),
                 randomness.undone_draws(self._mesh.device) as has_drawn,
@@ -355,17 +355,12 @@ class PassesInTurn(WayRunner):
                 observer or contextlib.nullcontext(),
             ):
                 box = yield arguments
-            graph_size = count_nodes() - first_node
-            turn.has_new_path = graph_size not in turn.history.graph_sizes
-            turn.history.graph_sizes.add(graph_size)
             turn.may_queue &= not kept_graphs.has_hooks
             effects, buffers = turn.before.effects()
             effects = max(effects, before.effects(given))
         with self._gradients.overhead():
             if effects < Effects.GRAPH and kept_graphs.is_any_kept(box):
-                # The script may never use it. If machines have gone ahead, they warn, and compute the later passes.
-                may_be_ahead = latest is not None and not latest.effects and turn.forecast.predict(turn.inputs)
-                effects = Effects.OTHER if may_be_ahead else Effects.GRAPH
+                effects = Effects.GRAPH
         output = box.pop()
         if turn.is_loss:  # Nothing else is differentiated.
             effects = min(effects, Effects.OTHER)
@@ -434,10 +429,7 @@ class PassesInTurn(WayRunner):
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared = self._shared
         device = self._mesh.device
-        turn.history.backward_passes += 1
-        is_due = turn.history.backward_passes.bit_count() == 1  # at growing intervals
-        is_checked = turn.effects or turn.has_new_path or is_due
-        before = shared.snapshots.current(turn.module) if is_checked else None
+        before = shared.snapshots.current(turn.module)
         with (
             shared.interceptor.computing(),
             randomness.preserved(device),
@@ -445,9 +437,9 @@ class PassesInTurn(WayRunner):
             self._timing(turn, turn.size),
         ):
             script_graph.differentiate(roots, values, keeps_graph)
-        is_plain = before is None or before.is_current
+        is_plain = before.is_current
         if not is_plain and (not turn.effects or turn.history.has_plain_backward):
-            notice(LATE_EFFECTS.format("backward"))
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("backward"), LATE_EFFECTS_FIX)
         elif turn.effects:
             turn.history.has_plain_backward = is_plain
 
@@ -455,19 +447,6 @@ class PassesInTurn(WayRunner):
 def _boxing(function: Callable[..., Any]) -> Callable[..., list[Any]]:
     """Put the output into a list, so that the frames that pass it on do not count as references to it."""
     return lambda *args, **kwargs: [function(*args, **kwargs)]
-
-
-def _as_foreseen(report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:
-    """Check the report of a pass that this machine has not waited for."""
-    if report.summary is None or report.has_drawn != latest.has_drawn:
-        what = "keeps a tensor outside its output" if report.summary is None else "draws other random numbers"
-        raise ModelError(
-            f"a forward pass suddenly {what}, and another machine has continued without waiting for it",
-            "do that in every pass, or count the calls in an attribute of the model",
-        )
-    if report.effects:
-        notice(LATE_EFFECTS.format("forward"))
-    return outputs.check_foreseen(expected, shapes, report.summary)
 
 
 class _Surroundings:

@@ -23,14 +23,10 @@ class Replay:
     """Create it just before the pass. It keeps the arguments without copying them, until `release`.
 
     The machine that has computed the pass replays it too, because `backward()` will need its own graph later.
-
-    Attributes:
-        on_inexact: Is called if the replay and that graph together may not give the gradients of one process.
     """
 
     def __init__(self, shared: SharedModel, function: Callable[..., Any], arguments: Any, snapshot: Snapshot) -> None:
         device = shared.mesh.device
-        self.on_inexact: Callable[[], object] = lambda: None
         self._shared, self._snapshot = shared, snapshot
         self._call: tuple[Callable[..., Any], Any, Any] | None = function, arguments, randomness.current_state(device)
         self._versions = _versions(arguments)
@@ -52,8 +48,8 @@ class Replay:
                 raise _error("the machines' devices draw different random numbers in it")
             self._tensors = tensors
             self._has_hooks = count_hooks() != hooks
-        if creates_graph and script_graph.warn_of_two_graphs(self._tensors, (), self._has_hooks):
-            self.on_inexact()
+        if creates_graph:
+            script_graph.check_two_graphs(self._tensors, (), self._shared.mesh, self._has_hooks)
         return self._tensors
 
     @property

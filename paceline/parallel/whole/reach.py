@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.weak import WeakIdKeyDictionary
 
-from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
+from paceline.parallel.mesh import RankMesh
 from paceline.parallel.shards import ParameterShard
 from paceline.torch_private import DisableTorchFunctionSubclass
 
@@ -77,7 +77,8 @@ def backward_into(outputs: Any, inputs: Sequence[Any], shards: Collection[Parame
     edges = _edges({id(each): each for each in (*inputs, *weights, *anchors)}.values())
     was_restricted = _is_restricted
     others = [each for each in shards if id(each.handle) not in listed and each.parameter.requires_grad]
-    with warning_of_writes(modules if others else [], "backward(inputs=...)"), _keeping_gradients(others):
+    checking = checking_writes(modules, "backward(inputs=...)", others[0].mesh) if others else contextlib.nullcontext()
+    with checking, _keeping_gradients(others):
         _is_restricted = True
         try:  # The script's call has passed through paceline's patches already.
             inspect.unwrap(torch.autograd.backward)(outputs, inputs=edges, **options)
@@ -127,12 +128,11 @@ def _keeping_gradients(shards: Sequence[ParameterShard]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def warning_of_writes(modules: Sequence[nn.Module], call: str) -> Iterator[None]:
+def checking_writes(modules: Sequence[nn.Module], call: str, mesh: RankMesh) -> Iterator[None]:
     """A shared pass runs its whole backward pass, including the layers that autograd would skip."""
     watches = [BufferWrites(module, [name for name, _ in module.named_buffers()]) for module in modules]
     yield
-    if written := [name for each in watches for name in each.take()]:
-        notice(
-            f"machines run a call's whole backward pass under {call}, and it writes to the buffer {written[0]}, "
-            "which may therefore differ from one process"
-        )
+    written = [name for each in watches for name in each.take()]
+    if written and mesh.size > 1:
+        cause = f"{call} runs all of a shared backward pass, which writes to the buffer {written[0]}"
+        mesh.on_wrong_step(cause, "update that buffer in the training loop")

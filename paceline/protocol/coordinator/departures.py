@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from paceline.errors import CheckpointUnusable, PacelineError, TooFewMachines, WorkerLost
+from paceline.errors import CheckFailed, CheckpointUnusable, PacelineError, TooFewMachines, WorkerLost, by_name
 from paceline.protocol import messages as m
 from paceline.protocol.actions import LEFT_ON_REQUEST, LEFT_WITH_CHECKPOINT, Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.shutdown import Shutdown
@@ -84,6 +84,8 @@ class Departures:
         if member == ("worker", self.shutdown.saver) or failure.error == TooFewMachines.__name__:
             return run.abort(failure.error, failure.what, failure.fix)
         if failure.error == CheckpointUnusable.__name__:  # The launcher starts the run from its beginning.
+            return run.abort(failure.error, failure.what, failure.fix)
+        if issubclass(by_name(failure.error), CheckFailed):  # The weights are suspect, so nobody may save them.
             return run.abort(failure.error, failure.what, failure.fix)
         was_training = role == "worker" and run.phase == "running" and index in run.registered
         if role == "worker" and run.is_optional(index) and (run.unfinished - {index} or not was_training):

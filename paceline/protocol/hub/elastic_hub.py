@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from paceline.errors import MachinesChanged, PacelineError, ServerLost, TooFewMachines, WayTooLarge
+from paceline.errors import MachinesChanged, PacelineError, ServerLost, TooFewMachines, WayTooLarge, WrongWay
 from paceline.protocol.actions import Action, SetAsideCheckpoint, notice
 from paceline.protocol.completion import events
 from paceline.protocol.coordinator.coordinator import Coordinator
@@ -13,6 +13,9 @@ from paceline.protocol.hub.hub import STAGE_ABSENT, Hub, HubAction, Remember
 from paceline.protocol.membership.arrivals import Timing, gain
 from paceline.protocol.membership.elastic import ElasticPool, count_of
 from paceline.protocol.membership.machines import M
+
+OTHER_WAY = WayTooLarge | WrongWay
+"""After these errors, the same machines start again in another way."""
 
 
 class ElasticHub(Hub[M]):
@@ -68,7 +71,7 @@ class ElasticHub(Hub[M]):
         self._observe(now_s)
         out: list[HubAction[M]] = []
         # A group's last report may be read after it was sent away.
-        if self._group and (isinstance(error, WayTooLarge) or (isinstance(error, ServerLost) and self._leader)):
+        if self._group and (isinstance(error, OTHER_WAY) or (isinstance(error, ServerLost) and self._leader)):
             out += self._hand_over(self._group, error, now_s)
         return out + self._remember() + super().stop(error, now_s)
 

@@ -16,6 +16,7 @@ from paceline.errors import (
     Suspended,
     TooFewMachines,
     WayTooLarge,
+    WrongWay,
 )
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.leases import Member
@@ -237,6 +238,8 @@ class Supervision:
         """Return whether the children, which have all ended with `error`, should start again."""
         if isinstance(error, CHANGES):
             return self.may_restart
+        if isinstance(error, WrongWay):
+            return self.is_running
         if isinstance(error, WayTooLarge):
             return self._settings.restarts_for_memory and self.is_running
         return self.may_restart and isinstance(error, ServerLost)
@@ -250,7 +253,7 @@ class Supervision:
             self._changes = 0
         if isinstance(error, CHANGES):
             self._changes += 1
-        else:
+        elif not isinstance(error, WrongWay):  # Each of those adds a precaution, of which there are only a few.
             self._restarts += 1
         if isinstance(error, CheckpointUnusable):
             self._new_starts += 1

@@ -7,6 +7,7 @@ from typing import Any, Literal
 from msgspec import field
 
 from paceline.errors import JobError
+from paceline.parallel.findings import Precaution
 from paceline.protocol.messages.base import Message
 
 PROTOCOL = 15
@@ -69,6 +70,10 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     """How often the run has started again because its first step ran out of memory."""
     is_restart: bool = False
     """Whether the launcher has chosen `checkpoint` after a failure, and not the user."""
+    precautions: tuple[Precaution, ...] = ()
+    """What the run's failed checks have imposed."""
+    may_return: bool = False
+    """Whether a failed check may start the script again."""
 
 
 class Rejoin(Message, frozen=True, tag="Rejoin"):

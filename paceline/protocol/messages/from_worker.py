@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from paceline.model.spec import ModelSpec
+from paceline.parallel.findings import Verdict
 from paceline.protocol.messages.agreement import Setup, Span, WeightSample
 from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.base import Message
@@ -258,3 +259,5 @@ class Failed(Message, frozen=True, tag="Failed"):
     error: str
     what: str
     fix: str
+    verdict: Verdict | None = None
+    """Is set if a check has failed."""

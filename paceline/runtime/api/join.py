@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline import job as jobs
-from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended, WayTooLarge
+from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended, WayTooLarge, WrongWay
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.runtime.check.command import program_side
 from paceline.runtime.cluster import invitation, launcher_environment
@@ -118,7 +118,7 @@ def run(
     interrupts = Interrupts()
     try:
         joining.joined.run(lambda: load(script), interrupts)
-    except (ServerLost, Suspended, Interrupted, WayTooLarge) as lost:
+    except (ServerLost, Suspended, Interrupted, WayTooLarge, WrongWay) as lost:
         if not interrupts.was_received:
             joining.restart_after(lost)
         raise

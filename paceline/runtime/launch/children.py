@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from paceline import job as jobs
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.restarts import has_restarted, memory_restarts
 from paceline.artifacts.live.progress import Progress
@@ -75,7 +77,8 @@ class Children:
         is_colocated = self._job.servers.placement == "colocated"
         for index, listener in enumerate(self._listeners):
             self._spawn("worker" if is_colocated else "server", index, 0, checkpoint, listener)
-        if not (self._supervision.may_restart or self._job.restarts_for_memory):
+        may_return = self._job.parallel.ranks > 1 and failed_checks.may_return(self._job)
+        if not (self._supervision.may_restart or self._job.restarts_for_memory or may_return):
             self.carry_out([CloseListeners()])
         for rank in range(0 if is_colocated else self._common.admission.launched):
             self._spawn("worker", rank, 0, checkpoint)
@@ -142,6 +145,8 @@ class Children:
             identity=transport.identity_of(listener) if listener is not None else None,
             leader=f"unix:{self._common.leader}/{secrets.token_hex(4)}" if ranks > 1 else "",
         )
+        if role == "worker":
+            spec = _with_precautions(spec)
         leader = self._start_process(spec, [listener.fileno()] if listener is not None else [])
         self._supervision.on_started(_member(leader), incarnation)
         for rank in range(1, ranks):
@@ -156,3 +161,12 @@ class Children:
 
 def _member(process: Process) -> Member:
     return process.spec.role, process.spec.index
+
+
+def _with_precautions(spec: ProcessSpec) -> ProcessSpec:
+    """Tell a worker what the run's failed checks have decided."""
+    folder = Path(spec.folder)
+    job = spec.to_job()
+    precautions = tuple(failed_checks.precautions(folder))
+    table = jobs.to_table(failed_checks.restricted(job, folder)) if precautions else spec.job
+    return msgspec.structs.replace(spec, job=table, precautions=precautions, may_return=failed_checks.may_return(job))

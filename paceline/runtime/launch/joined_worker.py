@@ -151,6 +151,8 @@ def acquire_slot(
         local_rank=welcome.local_rank,
         memory_restarts=welcome.memory_restarts,
         is_restart=welcome.is_restart,
+        precautions=welcome.precautions,
+        may_return=welcome.may_return,
     )
     records = folder.append_path(f"events/worker-{spec.index}.jsonl")
     return Slot(spec, link, folder, EventLog(records, time.time if is_local else lambda: time.time() + skew_s))

@@ -16,7 +16,7 @@ from rich.console import Console
 
 from paceline import job as jobs
 from paceline import signals
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks
 from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.logged_status import has_ended_early
@@ -31,7 +31,15 @@ from paceline.artifacts.trackers.process import tracking
 from paceline.comm import transport
 from paceline.config import unused_settings
 from paceline.config.cpu_count import cores
-from paceline.errors import CheckpointUnusable, Interrupted, JobError, PacelineError, Suspended, TooFewMachines
+from paceline.errors import (
+    CheckFailed,
+    CheckpointUnusable,
+    Interrupted,
+    JobError,
+    PacelineError,
+    Suspended,
+    TooFewMachines,
+)
 from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
@@ -194,6 +202,7 @@ class Launcher:
                 self._children.processes.stop()
                 if self.programs is not None:
                     self.programs.close()
+                failed_checks.remove_suspects(folder)  # A signal may have come before `_restart`.
                 is_complete = status == "ok" and not has_ended_early(folder)
                 if not is_complete:
                     server_recovery.bring_back_checkpoints(folder)
@@ -334,7 +343,12 @@ class Launcher:
     def _restart(self) -> bool:
         """Restart all processes from the last checkpoint if a server failed. Return whether they were restarted."""
         self._handle_events()
-        if (lost := self._children_error()) is None or not self._supervision.wants_restart(lost):
+        lost = self._children_error()
+        has_check_failed = isinstance(lost, CheckFailed)
+        has_verdict = failed_checks.remove_suspects(self.folder, has_check_failed)
+        if lost is None or not self._supervision.wants_restart(lost):
+            return False
+        if has_check_failed and not has_verdict:  # The disk is full, so the machines would take the same way again.
             return False
         if isinstance(lost, TooFewMachines):
             if not read_handover(self.folder).must_grow:  # The disk is full, so the same group would form again.

@@ -26,6 +26,7 @@ from paceline.errors import (
     ScriptError,
     Suspended,
     WayTooLarge,
+    WrongWay,
 )
 from paceline.exchange.client.join_handshake import request_slot
 from paceline.exchange.client.reconnection import REFUSED_S, UNREACHABLE, Backoff, RankTaken, RestartRequired
@@ -137,7 +138,7 @@ class RestartableJoin:
             began_s = time.monotonic()
             try:
                 return join_machine(self._invitation, welcome, self._options, self._device_process)
-            except (RestartRequired, WayTooLarge, *UNREACHABLE):
+            except (RestartRequired, WayTooLarge, WrongWay, *UNREACHABLE):
                 wait_s = welcome.job["start_s"]
                 if time.monotonic() - began_s > REFUSED_S:  # A spare machine outlasts any number of restarts.
                     backoff = None
@@ -177,7 +178,7 @@ class RestartableJoin:
         if lifecycle is not None and lifecycle.decisions.rejoins and isinstance(error, Suspended | Interrupted):
             error = RestartRequired(f"machine {lifecycle.signalled_machine(Event.PEER_SIGTERM)} has left after SIGTERM")
         group = self.joined.group  # The script of the machine that ran out of memory has raised PyTorch's error.
-        if error is not None and group is not None and isinstance(group.failure.error, WayTooLarge):
+        if error is not None and group is not None and isinstance(group.failure.error, WayTooLarge | WrongWay):
             error = RestartRequired(group.failure.error.what)
         if isinstance(error, CheckpointUnusable):
             error = RestartRequired(error.what)

@@ -13,6 +13,7 @@ from paceline import job as jobs
 from paceline.artifacts.events.event_log import EventLog
 from paceline.comm.transport import Identity
 from paceline.job import Job
+from paceline.parallel.findings import Precaution
 from paceline.protocol.membership.admission import CLOSED, Admission
 from paceline.runtime.script.loading import Script
 
@@ -55,6 +56,10 @@ class ProcessSpec(msgspec.Struct, frozen=True):
     """How often the run has started again because its first step ran out of memory."""
     is_restart: bool = False
     """Whether the launcher has chosen `checkpoint` after a failure, and not the user."""
+    precautions: tuple[Precaution, ...] = ()
+    """What the run's failed checks have imposed."""
+    may_return: bool = False
+    """Whether a failed check may start the script again."""
 
     @property
     def name(self) -> str:

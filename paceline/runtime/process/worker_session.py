@@ -110,6 +110,8 @@ class Session:
 
             self._parts = parts = SplitWorkerParts(mesh, log)
             mesh.first_failure.memory.restarts = spec.memory_restarts
+            mesh.circumstances.precautions = frozenset(spec.precautions)
+            mesh.circumstances.may_restart = spec.may_return
         self._client = parts.client(
             rank,
             spec.incarnation * INCARNATIONS_PER_PROCESS,

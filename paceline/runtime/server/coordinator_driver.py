@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.artifacts.events.event_log import EventLog
@@ -106,6 +107,7 @@ class CoordinatorDriver:
     ) -> None:
         self.on_training: Callable[[bool], object] = lambda _: None
         """Hears whether any worker trains, whenever one joins or leaves."""
+        self._folder = folder
         self._owner = owner
         self._log = log
         self._links = links
@@ -149,6 +151,8 @@ class CoordinatorDriver:
         self.execute(self.coordinator.connect(member, incarnation, now_s, has_lease))
 
     def receive(self, member: Member, incarnation: int, message: m.Message, now_s: float) -> None:
+        if isinstance(message, m.Failed) and message.verdict is not None:
+            failed_checks.record(self._folder, message.verdict)
         self.execute(self.coordinator.receive(member, incarnation, message, now_s))
 
     def close(self, member: Member, incarnation: int, reason: str, now_s: float) -> None:

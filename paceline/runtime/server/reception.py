@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from paceline import job as jobs
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events.event_log import EventLog
 from paceline.artifacts.events.event_types import Slot
@@ -76,7 +77,7 @@ class Reception:
             m.Welcome(
                 index,
                 incarnation,
-                jobs.to_table(self._job),
+                jobs.to_table(failed_checks.restricted(self._job, self._folder)),
                 self._addresses,
                 str(self._folder),
                 transport.host(),
@@ -88,6 +89,8 @@ class Reception:
                 local_rank,
                 memory_restarts(self._folder) if hello.leads_machines else 0,
                 is_restart=resumed is not None and has_restarted(self._folder),
+                precautions=tuple(failed_checks.precautions(self._folder)),
+                may_return=hello.leads_machines and failed_checks.may_return(self._job),
             )
         )
 

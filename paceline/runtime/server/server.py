@@ -31,7 +31,7 @@ from paceline.atomic_files import ARCHIVE
 from paceline.atomic_files import link as link_file
 from paceline.comm import transport
 from paceline.comm.transport import Link
-from paceline.errors import FrameError, PacelineError, ServerLost, WayTooLarge, by_name
+from paceline.errors import FrameError, PacelineError, ServerLost, WayTooLarge, WrongWay, by_name
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle import closing
@@ -410,9 +410,9 @@ class Server:
         if self._reception is not None:
             # The launcher answers these errors with a restart, so workers that arrive meanwhile should try again.
             resumes_after_loss = isinstance(error, ServerLost) and self.job.restarts_servers
-            # A *way* is how several machines divide the work. After a restart they choose one that needs less memory.
-            ran_out_of_memory = isinstance(error, WayTooLarge)
-            self._reception.will_restart = resumes_after_loss or ran_out_of_memory
+            # A *way* is how several machines divide the work. After a restart they choose a smaller or a right one.
+            needs_other_way = isinstance(error, WayTooLarge | WrongWay)
+            self._reception.will_restart = resumes_after_loss or needs_other_way
         self._peers.announce_close()
         if self._hub is not None:
             self._hub.stop(error)

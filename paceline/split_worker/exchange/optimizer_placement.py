@@ -36,9 +36,8 @@ def local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
         mesh, needed = split.mesh, sum(each.extra_bytes for each in found.values())
         free = min(free_bytes(mesh.device), getattr(mesh, "memory_bytes", None) or math.inf)
         if any(mesh.all_gather("free memory", needed > free)):
-            if mesh.is_leader:
-                notice(f"{coupling}, and the stages lack the memory to step all weights; a server's copy may differ")
-            return {}
+            what = f"{coupling}, and the stages lack the memory to step all weights"
+            raise OptimizerError(what, f"{ELEMENTWISE}, or machines with more memory")
         if split.adaptive is not None:
             split.adaptive.profiles.pipeline_drawback = coupling
     for each in found.values():

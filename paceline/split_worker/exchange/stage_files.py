@@ -162,6 +162,8 @@ class StageFiles(checkpoints.ShardedFiles):
         """Return to the saved cuts, so that few tensors travel. A new machine may differ, so it is timed again."""
         whole = self._whole
         (_, cuts, way, _), has_same_machines = stored[0], all(had_files for *_, had_files in stored)
+        if self._mesh.circumstances.precautions:  # The saved way may be the one that has failed a check.
+            way = ""
         if self._adaptive is not None:
             self._adaptive.restore(msgspec.json.decode(way, type=Way) if way else None, has_same_machines)
         elif self._pipeline is not None and self._pipeline.restore_cuts(tuple(cuts)) and has_same_machines:

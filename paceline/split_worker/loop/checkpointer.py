@@ -105,6 +105,7 @@ class SplitCheckpointer(Checkpointer):
     def _state_dict(self, position: Any) -> dict[str, Any]:
         """Return the states of all ranks on the leader, and nothing on the followers."""
         mesh = self._mesh
+        mesh.closing_audits.run()  # A resumed run would know nothing of the passes that have had no audit.
         state = self._without_leaders_tensors(self._components.state_dict(position))
         encoded = b""
         problem: list[str] = []

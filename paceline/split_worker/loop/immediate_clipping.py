@@ -15,16 +15,24 @@ import math
 from collections.abc import Iterable
 from typing import Any
 
+import torch
 from msgspec import Struct
 from torch import Tensor
 
 from paceline.exchange.common.optimizer_control import clip_
 from paceline.model.gradient_norms import norms_of
+from paceline.parallel.findings import Finding, Precaution
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.shards import local_gradients
+from paceline.parallel.sharing.sum_check import sample_of
 from paceline.parallel.split_model import combine_norms
+from paceline.protocol.clipping import NORM_EPSILON
 from paceline.split_worker.loop.clipping import SplitClipper, has_doubles, norm_tensor, scale_shards
 from paceline.train.optim.deferred_clipping import listed
+from paceline.train.patches.clipping import plain_clip_grad_norm_
+
+FACTOR_TOLERANCE = 1e-5
+"""The factor of clipping may be computed in float32, whatever the gradients' precision is."""
 
 
 class _ReplicaNorm(Struct, array_like=True):
@@ -41,10 +49,19 @@ class ImmediateClipper(SplitClipper):
         """Serve `clip_grad_norm_`."""
         parameters = listed(parameters)  # An iterator could not be read twice.
         self._record_limit(max_norm)
+        split = self._split
+        if split.mesh.size == 1 and Precaution.ALONE in split.mesh.circumstances.precautions:
+            # This class may be what has failed a check, and one machine has no need of it.
+            split.finish_gradients()
+            return plain_clip_grad_norm_([each.parameter for each in split.shards_of(parameters)], max_norm, norm_type)
+        sampled = self._gradient_to_check(parameters)
+        before = None if sampled is None else sample_of(sampled).clone()
         norm = self._try_shortcut(parameters, max_norm=float(max_norm), norm_type=float(norm_type))
         if norm is None:  # The ranks must gather their norms.
             shards, norm = self._shards_and_norm(parameters, norm_type)
             scale_shards(shards, max_norm, norm)
+        if sampled is not None and before is not None:
+            self._check_scaling(before, sample_of(sampled), float(max_norm), float(norm))
         return norm.to(self._split.mesh.device)
 
     def by_value(self, parameters: Any, clip_value: float) -> None:
@@ -56,6 +73,30 @@ class ImmediateClipper(SplitClipper):
         """Serve `clip_grads_with_norm_`."""
         self._record_limit(max_norm)
         self.scale(parameters, max_norm, self._agree_on_norm(total_norm))
+
+    def _gradient_to_check(self, parameters: list[Tensor]) -> Tensor | None:
+        """Return the last parameter's finished gradient, if this is one of several machines and holds it."""
+        split = self._split
+        if not isinstance(split.mesh, LinkMesh) or split.mesh.size == 1:
+            return None
+        split.finish_gradients()
+        gradients = local_gradients(split.shards_of(parameters[-1:])).values()
+        return next((each for each in gradients if each.is_floating_point() and not each.is_sparse), None)
+
+    def _check_scaling(self, before: Tensor, after: Tensor, max_norm: float, norm: float) -> None:
+        """Raise CheckFailed unless clipping has scaled these elements as PyTorch would.
+
+        All machines clip alike, so no comparison between them would show a fault.
+        """
+        if not 0 <= max_norm < norm < math.inf:
+            return
+        precision = torch.finfo(before.dtype)
+        tolerance = max(4 * precision.eps, FACTOR_TOLERANCE)
+        factor = max_norm / (norm + NORM_EPSILON)
+        for old, new in zip(*torch.stack([before, after]).tolist(), strict=True):
+            if abs(new - factor * old) > tolerance * abs(factor * old) + precision.tiny * (1 + abs(old)):
+                cause = "clipping has not scaled the gradients by its norm"
+                self._split.mesh.on_finding(Finding(cause, "train with --workers 1", last_right_step=0))
 
     def _record_limit(self, limit: float) -> None:
         """Each machine clips by its own script's limit, so the step compares those."""

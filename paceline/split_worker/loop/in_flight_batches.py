@@ -293,3 +293,4 @@ class SplitInFlightBatches(InFlightBatches):
     def finish_pass(self) -> None:
         super().finish_pass()
         self.rank_weight.on_loader_end()
+        self._mesh.closing_audits.run()  # The script may save its model next.

@@ -106,6 +106,9 @@ class MachinesLoop(SplitLoop):
 
     def end_training(self, is_certain: bool) -> None:
         if self._stepper.count:
+            audits = self._stepper.split.mesh.closing_audits
+            if is_certain and audits.are_pending:  # A program may end its training under a main-process guard.
+                self._meetings.run("the end of training", functools.partial(audits.run, is_last_chance=True))
             self._meetings.phase = Phase.OVER if is_certain else Phase.PAUSED
 
     @property

@@ -62,6 +62,8 @@ class SplitWorker(Worker):
         self._in_flight = SplitInFlightBatches(client, log)
         super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
         self.process_rank, self.device = self._mesh.rank, self._mesh.device
+        self._mesh.count_steps = lambda: self._stepper.count
+        self._mesh.count_skipped_steps = lambda: max(0, self._stepper.count - self.version)
         self.data_rank = rank + self._mesh.index("fsdp") * job.max_workers
         self.seed = job.seed + self.data_rank
         self._in_flight.rank_weight.on_filler = functools.partial(setattr, self, "is_filler")
@@ -160,6 +162,7 @@ class SplitWorker(Worker):
         if self._context.model is not None:
             self._stepper.split.whole.check_closed("worker.save()")
         self._mesh.barrier("worker.save()")
+        self._mesh.closing_audits.run()
         self._commands.lead(functools.partial(super().save, path, folder=folder), None, "worker.save()")
 
     def _write_weights(
@@ -171,6 +174,7 @@ class SplitWorker(Worker):
     def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
         if failed is None and not early:
             self._mesh.meetings.end_script()
+            self._mesh.closing_audits.run(is_last_chance=True)
         return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])
 
 

@@ -24,6 +24,7 @@ from paceline.exchange.client.reconnection import ATTEMPT_S, RESTART_FIX, Restar
 from paceline.job import Job
 from paceline.model.allocator import keep_freed_memory, release_freed_tensors
 from paceline.parallel.failure import FirstFailure
+from paceline.parallel.findings import Verdict
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Event
@@ -235,7 +236,8 @@ class MachineGroup(GroupLifetime):
             name = next(kind for kind in type(error).__mro__ if kind in (RestartRequired, by_name(kind.__name__)))
             if isinstance(error, MachineRefused) and not self._is_launched:
                 name = RestartRequired
-            failed = m.Failed(name.__name__, error.what.encode(errors="backslashreplace").decode(), error.fix)
+            what = error.what.encode(errors="backslashreplace").decode()
+            failed = m.Failed(name.__name__, what, error.fix, self.failure.verdict)
             self.links.loop.call_soon(self._tell_peers, FAILED, msgspec.msgpack.encode(failed))
 
     @property
@@ -264,7 +266,7 @@ class MachineGroup(GroupLifetime):
             return
         elif topic == FAILED:
             failed = msgspec.msgpack.decode(payload, type=m.Failed)
-            self._fail(failed.error, failed.what, failed.fix)
+            self._fail(failed.error, failed.what, failed.fix, failed.verdict)
         elif topic == PREEMPTED:
             self.signalled.setdefault(Event.PEER_SIGTERM, peer)
             self.on_peer_signal(Event.PEER_SIGTERM)
@@ -287,7 +289,7 @@ class MachineGroup(GroupLifetime):
             self.keeps_stages, self.has_finished = message.keeps_stages, True
         self._is_idle |= isinstance(message, m.StandBy)
 
-    def _fail(self, name: str, what: str, fix: str) -> None:
+    def _fail(self, name: str, what: str, fix: str, verdict: Verdict | None = None) -> None:
         """Take over another process's error. Restarting would discard the weights, so an offline machine does not."""
         if self.failure.error is None:
             is_restart = name == RestartRequired.__name__
@@ -303,4 +305,4 @@ class MachineGroup(GroupLifetime):
                 self._heard = RestartRequired(what, RESTART_FIX)
             else:
                 self._heard = by_name(name)(what, fix)
-            self.failure.report(self._heard)
+            self.failure.report(self._heard, verdict)

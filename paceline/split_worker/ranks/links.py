@@ -134,7 +134,7 @@ class RankLinks:
         if not is_from_leader:
             public = next(kind for kind in type(error).__mro__ if kind in (RankLost, by_name(kind.__name__)))
             what = error.what.encode(errors="backslashreplace").decode()
-            self.send(m.Failed(public.__name__, what, error.fix))
+            self.send(m.Failed(public.__name__, what, error.fix, self.failure.verdict))
 
     # Loop thread ------------------------------------------------------------------------------------------------------
 
@@ -157,8 +157,8 @@ class RankLinks:
                 self._links[rank] = link
             case FormMesh():
                 self._form_mesh = message
-            case m.Failed(name, what, fix):
-                self.failure.report((RankLost if name == RankLost.__name__ else by_name(name))(what, fix))
+            case m.Failed(name, what, fix, verdict):
+                self.failure.report((RankLost if name == RankLost.__name__ else by_name(name))(what, fix), verdict)
             case Preempted():
                 os.kill(os.getpid(), signal.SIGTERM)
             case Leaving():

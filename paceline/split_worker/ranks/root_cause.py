@@ -26,7 +26,7 @@ def forward_failures(mesh: RankMesh, client: Client, log: EventLog) -> None:
         is_crash = isinstance(error, RankLost)
         log.write_error(WorkerLost(error.what, error.fix) if is_crash else error)
         if client.is_connected and not is_crash:
-            client.send(m.Failed(type(error).__name__, error.what, error.fix))
+            client.send(m.Failed(type(error).__name__, error.what, error.fix, mesh.first_failure.verdict))
         client.abort(error)
 
     mesh.first_failure.subscribe(forward)

@@ -222,9 +222,11 @@ class Pipelined(WayKind[Pipeline]):
             _check_blocks(shared, work)
         self.place(shared, way)
         self.configure(runner, way)
-        counter = runner.find_plan(work, caller).counter
-        if counter and way.cuts:  # A single stage is chosen only if the leader is far too slow or too small.
-            raise Drawback(f"forward() updates `{counter}` in every call")
+        flaw = runner.find_plan(work, caller).flaw
+        if flaw is not None and not flaw.is_within_stage:
+            raise ModelError(flaw.cause, flaw.fix)
+        if flaw is not None and way.cuts:  # A single stage is chosen only if the leader is far too slow or too small.
+            raise Drawback(flaw.cause)
 
     def obstacle(self, way: Way) -> str:
         return "micro-batches" if way.micro_batches > 1 else "pipeline"
