@@ -10,7 +10,7 @@ from paceline.errors import JobError
 from paceline.parallel.findings import Precaution
 from paceline.protocol.messages.base import Message
 
-PROTOCOL = 15
+PROTOCOL = 16
 """The version of the wire protocol. Raise it with every change that an older peer would misread."""
 
 
