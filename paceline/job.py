@@ -405,11 +405,6 @@ class Job:
         return bool(vars(self)[_NAMES_WORKERS])
 
     @property
-    def main_process(self) -> str:
-        """Which machine passes a library's main-process guards."""
-        return "first"
-
-    @property
     def names_seed(self) -> bool:
         """Whether `seed` was given, rather than left to the command's default."""
         return bool(vars(self)[_NAMES_SEED])

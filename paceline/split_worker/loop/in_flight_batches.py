@@ -138,7 +138,7 @@ class SplitInFlightBatches(InFlightBatches):
         self.model_calls = same_inputs.ModelCalls(self._mesh)
         self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
         self._offers = same_inputs.BatchOffers()
-        self.always_sends_random_states = False
+        self._sent_random_states = b""
         self._readers = same_inputs.first_readers(self._mesh)
         self.weigher = PooledWeigher(self.history, self.rank_weight, self._readers)
         self._logged: list[LogCall] = []
@@ -256,9 +256,8 @@ class SplitInFlightBatches(InFlightBatches):
         own = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
         if isinstance(mesh, LinkMesh):
             offer = self._offers.offer(batch) if mesh.is_leader else None
-            sends_states = mesh.meetings.may_have_drawn or self.always_sends_random_states
+            states = self._changed_random_states(mesh.meetings.may_have_drawn)
             mesh.meetings.may_have_drawn = False
-            states = self._encode_random_states() if sends_states else b""
             first, offer, states = mesh.broadcast([own, offer, states], name="the next batch")
             self._adopt_random_states(states)
             if offer is not None:
@@ -268,6 +267,13 @@ class SplitInFlightBatches(InFlightBatches):
     def share_random_states(self) -> None:
         """Give all machines the leader's states, which code under a main-process guard may have advanced."""
         self._adopt_random_states(self._mesh.broadcast(self._encode_random_states(), name="the next epoch"))
+
+    def _changed_random_states(self, are_needed: bool) -> bytes:
+        """Return the leader's states if it has drawn since the last batch, because it may have done so alone."""
+        states = self._encode_random_states()
+        has_changed = states != self._sent_random_states
+        self._sent_random_states = states
+        return states if has_changed or are_needed else b""
 
     def _encode_random_states(self) -> bytes:
         if not self._mesh.is_leader:

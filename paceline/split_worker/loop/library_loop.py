@@ -89,7 +89,6 @@ class MachinesLoop(SplitLoop):
     def __init__(self, context: WorkerContext, stepper: SplitStepper, mesh: LinkMesh) -> None:
         super().__init__(context, stepper, rank=0, world=1)
         self._meetings = mesh.meetings
-        self._in_flight.always_sends_random_states = context.job.main_process == "first"
 
     def begin_training(self) -> None:
         self._meetings.enable()
