@@ -36,6 +36,9 @@ MASK_FIRST = "Call `prune.identity` before `prepare`, and keep the mask."
 IN_NEW_MODEL = "Load the weights into a new model, and remove it there."
 FREEZE_OBSERVERS = "Calibrate before `prepare`, and freeze the observers."
 
+RETURNING = ("ObserveLater", "ObserveWeights")
+"""In a pipeline, these idioms fail a check. The run says so, and equals one process after its restart."""
+
 REFUSALS = [
     Refusal("ClipOneBlock", WORKERS, ModelError, "average_gradients() before clipping", AVERAGE_FIRST),
     Refusal(
@@ -71,14 +74,13 @@ REFUSALS = [
         "run the model on one batch before prepare()",
         "Run the model on one batch before `prepare`.",
     ),
-    Refusal("ObserveActivations ObserveLater", PIPELINES, ModelError, "updates the buffer", FREEZE_OBSERVERS),
     Refusal(
-        "ObserveWeights",
+        "ObserveActivations",
         PIPELINES,
         ModelError,
         "updates the buffer",
         FREEZE_OBSERVERS,
-        in_pairs="ObserveLater CalibrateAfterTraining",
+        in_pairs="ObserveWeights ObserveLater CalibrateAfterTraining",
     ),
     Refusal(
         "", CHOSEN, ModelError, "updates the buffer", "", in_pairs="ObserveWeights ObserveLater CalibrateAfterTraining"
