@@ -38,6 +38,7 @@ GROUPS = {
         "on_mismatch",
         "save_every",
         "keep",
+        "accept_changes",
         "copy_base",
         "stop_s",
         "replicas",

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
@@ -141,12 +142,14 @@ class Preparation:
             is_saved=is_saved,
             can_refuse=context.expects_same_data,
         )
-        self._fingerprint.is_enforced = job.on_mismatch in ("auto", "stop")
+        self._fingerprint.is_enforced = job.on_mismatch in ("auto", "stop") and not job.accept_changes
         if has_peers:
             data = self._fingerprint.sample if self._shard else None
             context.client.setup = describe_setup(data, may_differ=not context.expects_same_data)
         elif is_saved and job.on_mismatch != "ignore":
             context.client.setup = m.Setup(describe_setup(None).files, is_alone=True)
+        if context.client.setup is not None:
+            context.client.setup = msgspec.structs.replace(context.client.setup, accepts_changes=job.accept_changes)
 
     def _describe_devices(self) -> m.Devices | None:
         return describe_devices(each.device for each in self._model.parameters())
@@ -335,5 +338,6 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
         state.components.data = fingerprint
     if state.is_replaying and job.patch_torch:
         guard = FileGuard(is_protected, DURING_REPLAY)
+        guard.is_only_writer = job.max_workers == 1
         state.replay.on_end = guard.end_replay
         context.cleanup.callback(guard.close)

@@ -48,7 +48,7 @@ torch.save(model.state_dict(), "model.pt")
 """
 
 
-@pytest.mark.parametrize("flags", ["--workers 1"])
+@pytest.mark.parametrize("flags", ["--machines 2", "--workers 1"])
 def test_a_killed_program_whose_script_was_edited_ends_with_the_plain_files(tmp_path, flags):
     (tmp_path / "train.py").write_text(SCRIPT)
     execute(tmp_path, "python train.py alone")

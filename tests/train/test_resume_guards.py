@@ -64,6 +64,13 @@ def test_other_examples_are_rejected() -> None:
         resume(saved, now, owner="another worker")
 
 
+def test_another_length_and_one_edited_example_are_rejected() -> None:
+    with pytest.raises(DataError, match="it has 3 items, not 2"):
+        resume(["a", "b"], ["a", "b", "c"])
+    with pytest.raises(DataError, match=r"dataset\[0\]\['label'\]"):
+        resume(Augmented(0, 0, 0), Augmented(0, 0, 0, labels=[99, *LABELS[1:]]))
+
+
 def test_the_fingerprint_does_not_affect_the_dataset() -> None:
     data = Augmented(0, 1, 0.5)
     assert DataFingerprint(DataLoader(data), "").state_dict()["fields"]

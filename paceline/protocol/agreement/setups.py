@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
-from paceline.errors import DataError, ScriptError
+from paceline.errors import ACCEPT_FIX, DataError, ScriptError
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, LogEvent, broadcast
 from paceline.protocol.agreement import data_samples
 from paceline.protocol.agreement.mismatch import Difference
 
@@ -47,20 +46,13 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
     return found
 
 
-def record_code(setup: m.Setup, resumed: Mapping[str, str], ranks: Iterable[int]) -> list[Action]:
-    """Log the hashes of the source files, and name those that differ from the `resumed` checkpoint's.
-
-    This only warns, even with `on_mismatch = "stop"`, because fixing a script is a common reason to resume.
-    """
-    files = dict(setup.files.values())
-    out: list[Action] = [LogEvent("code", {"files": files})]
-    if edited := [file for file, digest in files.items() if resumed.get(file, digest) != digest]:
-        text = (
-            f"{_listed(edited)} changed since the checkpoint was saved. The run continues with the new code, so its "
-            "result may differ from an uninterrupted run's"
-        )
-        out += [LogEvent("mismatch", {"text": text}), *broadcast(ranks, m.Mismatch(text))]
-    return out
+def check_resumed_code(setup: m.Setup, resumed: Mapping[str, str]) -> None:
+    """Raise ScriptError if a source file differs from the one that has trained the `resumed` checkpoint."""
+    if setup.accepts_changes:
+        return
+    if edited := [file for file, digest in dict(setup.files.values()).items() if resumed.get(file, digest) != digest]:
+        what = f"{_listed(edited)} changed since the checkpoint was saved"
+        raise ScriptError(what, f"restore the earlier text. {ACCEPT_FIX}")
 
 
 def _listed(places: list[str]) -> str:

@@ -13,7 +13,7 @@ from paceline.model.layout import Layout, lay_out
 from paceline.model.spec import ModelSpec, difference
 from paceline.policies import ASP
 from paceline.protocol import messages as m
-from paceline.protocol.actions import Action, SendTo, notice
+from paceline.protocol.actions import Action, LogEvent, SendTo, notice
 from paceline.protocol.agreement import devices, setups
 from paceline.protocol.autotune.exchange_costs import ExchangeCosts
 from paceline.protocol.autotune.tuner import Autotuner
@@ -62,6 +62,8 @@ class Startup:
                 f"{run.training_phase + 1}",
                 "workers can join or restart only in the first phase; start a new run from the last saved weights",
             )
+        if message.setup is not None and run.phase == "gathering":
+            setups.check_resumed_code(message.setup, run.resumed_code)
         warnings = self.compare(run.registered or self._reference, rank, message)
         run.registered[rank] = message
         self._failed.pop(rank, None)
@@ -288,7 +290,7 @@ class Startup:
         run, (first,) = self.run, self._reference.values()
         if first.setup is None or run.training_phase:
             return []
-        return setups.record_code(first.setup, run.resumed_code, sorted(run.registered))
+        return [LogEvent("code", {"files": dict(first.setup.files.values())})]
 
     def _admit(self, ranks: Collection[int]) -> list[Action]:
         """Add registered workers to training, at the current versions."""

@@ -39,6 +39,8 @@ class Setup(Struct, frozen=True):
     """Whether other data on another worker can be right, as with augmentation that the script seeds for each."""
     is_alone: bool = False
     """Whether the run has no other process to agree with. Its `files` then serve only a later resume."""
+    accepts_changes: bool = False
+    """Whether the user lets a resume continue with other `files` than its checkpoint's."""
 
 
 class WeightSample(Struct, frozen=True):

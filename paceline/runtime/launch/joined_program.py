@@ -70,6 +70,8 @@ def _connect_files(worker: Joined, files: file_calls.FileCalls) -> None:
         if isinstance(error, Suspended | Interrupted) and error.__traceback__ is not None:
             raise error
 
+    state.components.files = files
+    state.on_training = begin_training
     worker._stepper.observers.append(begin_training)  # noqa: SLF001  # A loop may have no loader that paceline sees.
     files.before_saving_model = raise_if_stopped
 

@@ -33,11 +33,11 @@ from torch.utils.data import (
     default_convert,
 )
 
-from paceline.errors import DataError
+from paceline.errors import ACCEPT_FIX, DataError
 from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.protocol.agreement.data_samples import SPACED_EXAMPLES, differences, sampled_indices
+from paceline.protocol.agreement.data_samples import MIN_NOISELESS, SPACED_EXAMPLES, differences, sampled_indices
 from paceline.train import generators
 from paceline.train.data.epoch_order import IsolatedRng, shallow_copy
 
@@ -47,6 +47,7 @@ MAX_FIELDS = 16
 MAX_ELEMENTS = 4096
 READING_S = 0.25
 """No further examples are read after this time. Two fingerprints are compared as far as both go."""
+NOISE_REPEATS = 32
 BLOCKS = 16
 MAX_BLOCK_ELEMENTS = 1 << 18
 STREAM_DEPTH = 4
@@ -75,6 +76,7 @@ class DataFingerprint:
         self.is_enforced = True
         self._owner = owner
         data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
+        self._data = data
         is_indexed = isinstance(loader, DataLoader | list | tuple | torch.Tensor | np.ndarray)
         if is_indexed and not isinstance(data, IterableDataset):
             try:
@@ -106,23 +108,32 @@ class DataFingerprint:
         if now is None or not saved or self._owner != saved["owner"]:
             return
         if now.length != saved["length"]:
-            notice(f"the training data has {now.length} items, but the run was saved with {saved['length']}")
+            self._report(f"it has {now.length} items, not {saved['length']}", self.is_enforced)
             return
         is_enforced = self.is_enforced and not saved.get("is_of_other_rank")  # Its augmentation may have another seed.
         for place, is_certain in differences(m.DataSample(now.length, saved["fields"], {}, now.is_stored), now):
-            if is_certain and is_enforced:
-                raise DataError(
-                    f"the training data has changed since the run was saved: {place} differs",
-                    "use the same examples in the same order (sort file listings, and seed random splits), or start a "
-                    "new run from the weights that `paceline export` writes",
-                )
-            notice(f"{place} {'has' if is_certain else 'may have'} changed since the run was saved")
+            if is_certain or _is_noiseless(self._data):
+                self._report(f"{place} differs", is_enforced)
+
+    def _report(self, difference: str, is_enforced: bool) -> None:
+        what = f"the training data has changed since the run was saved: {difference}"
+        if is_enforced:
+            fix = "use the same examples in the same order (sort file listings, and seed random splits)"
+            raise DataError(what, f"{fix}. {ACCEPT_FIX}")
+        notice(what)
 
 
-def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
+def _is_noiseless(data: Any) -> bool:
+    """Return whether so many reads agree that a few differing examples cannot be due to a rare augmentation."""
+    sample = _sample(data, is_thorough=False, repeats=NOISE_REPEATS)
+    reads = [] if sample is None else list(sample.fields.values())
+    return bool(reads) and all(first == second and len(first) >= MIN_NOISELESS for first, second in reads)
+
+
+def _sample(data: Any, is_thorough: bool, repeats: int = 1) -> m.DataSample | None:
     is_stored = type(data) in STORED
     blocks = {field: _block_summaries(rows) for field, rows in _stored_tensors(data).items()} if is_thorough else {}
-    indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES]
+    indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES] * repeats
     with contextlib.ExitStack() as undo:
         if not is_stored:
             for stream in generators.find(data, depth=STREAM_DEPTH, is_wanted=_is_stream):

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from paceline.errors import DataError, JobError, SaveError, ScriptError
 from paceline.log import notice
 from paceline.train import rng_state
+from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.library_loop import RunLoop
 from paceline.train.lockstep.resumable_loader import ShardedLoader
 from paceline.train.lockstep.steps import Lockstep
@@ -71,6 +72,7 @@ class LoopCheckpoints:
         self.saved: dict[str, Any] | None = self._saved_position() if is_resumed else None
         self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
         self._postponed = 0
+        self._does_data_vary = False
         self._is_checked = False
         self.until_restored = contextlib.ExitStack()
         """Is closed when a resumed script has reached the saved position."""
@@ -165,6 +167,7 @@ class LoopCheckpoints:
 
     def batches(self, loader: ShardedLoader) -> Iterator[Any]:
         """Yield one pass over `loader`, or the rest of the interrupted pass."""
+        self._take_fingerprint(loader)
         saved, ahead = self.saved, self._library.batches_ahead()
         if saved is not None:
             self._restore_order(loader, saved)
@@ -282,6 +285,18 @@ class LoopCheckpoints:
         size = size * accumulation_before // accumulation
         drawn = min(drawn, -(-items // size)) if items else drawn
         self.saved |= {"sizes": [items, size], "drawn": drawn, "digest": self.saved["digest"] if items else ""}
+
+    def _take_fingerprint(self, loader: ShardedLoader) -> None:
+        """Let checkpoints hold a summary of the data, with which a resume compares its own."""
+        is_tracked = self._saves or self.saved is not None
+        if not is_tracked or self._lockstep.world > 1 or self._does_data_vary:  # Workers may each have their own.
+            return
+        fingerprint = DataFingerprint(loader.unsharded)
+        fingerprint.is_enforced = not self._lockstep.worker.job.accept_changes
+        earlier = self._state.components.data.state_dict()
+        # Data that the script itself changes between epochs says nothing about what a resume has been given.
+        self._does_data_vary = bool(earlier) and earlier != fingerprint.state_dict()
+        self._state.components.data = DataFingerprint(None) if self._does_data_vary else fingerprint
 
     def _seek(self, loader: ShardedLoader, saved: dict[str, Any], ahead: int) -> tuple[Iterator[Any], list[Any]]:
         """Repeat the draws before the checkpoint. Return the remaining batches, and those that the library held."""

@@ -73,6 +73,7 @@ class Components:
 
     Attributes:
         data: The fingerprint of the training data. Loading that of other data raises DataError.
+        files: The lengths of the logs that a program of `paceline run` writes.
         names: The `spec_names` of the whole model, which are stored beside the components.
         obstacles: The cause and the fix of each habit of the loop that keeps a checkpoint from being exact.
         schedules: Follows the definitions of the learning rate schedulers.
@@ -82,6 +83,7 @@ class Components:
 
     def __init__(self) -> None:
         self.data: Stateful = DictState({})
+        self.files: Stateful = DictState({})
         self.names: dict[str, str] = {}
         self.obstacles: list[tuple[str, str]] = []
         self.schedules: Schedules
@@ -150,12 +152,13 @@ class Components:
             **self._settings,
             "variables": self.variables,
             "layer attributes": self.layer_attributes,
+            "files": self.files,
             "random": RngState(),
         }
 
     def of_report(self) -> dict[str, Any]:
         """Return the components that one worker can take from another."""
-        private = {"data", "variables", "random", *self._exchange.stateful()}
+        private = {"data", "files", "variables", "random", *self._exchange.stateful()}
         common = {name: thing for name, thing in self.of_checkpoint().items() if name not in private}
         return common | {"numbers": LoopNumbers(self.variables)}
 

@@ -45,6 +45,7 @@ class WorkerState:
         checkpointer: Captures and writes this worker's share of each checkpoint.
         scores: The script's counters and best scores of each epoch, for the epochs that a resume replays.
         reports: Sends and fetches progress reports. It exists after `attach`.
+        on_training: Is called when the replay has ended, and before each pass.
         saves: Whether the run saves checkpoints.
         sends_reports: Whether the run has any use for progress reports. This is a setting, while `can_report` and
             `needs_step_report` depend on the moment.
@@ -58,6 +59,7 @@ class WorkerState:
     ) -> None:
         self.saves = saves
         self.sends_reports = False
+        self.on_training: Callable[[], object] = lambda: None
         self.components = Components()
         self.replay = self._replay_class(
             rank=rank, client=client, folder=folder, components=self.components, checkpoint=checkpoint
@@ -130,6 +132,7 @@ class WorkerState:
 
         Only what the loop changes is saved. The replay repeats the script's setup, which creates the rest again.
         """
+        self.on_training()
         if self.is_tracked:
             self.components.schedules.record_definitions()
             self.components.variables.begin_pass()
@@ -170,6 +173,7 @@ class WorkerState:
             self.replay.restore_report(self.reports)
         else:
             self.replay.restore_checkpoint()
+        self.on_training()
         # A pruned layer caches its masked `weight`, which still has the initial values. A split worker does not
         # refresh it, because it would have to gather every layer.
         self._pruned = PrunedWeights(self._model, refresh=not self._is_split)
