@@ -6,6 +6,7 @@ restart could lose: a schedule, a loop index, early stopping, a best model, and 
 
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -26,11 +27,10 @@ MOMENTS = [
 
 
 def moment(place, number):
-    try:
-        Path(sys.argv[2], "kills", f"{place}-{number}").unlink()  # Only one machine succeeds.
-    except FileNotFoundError:
-        return
-    die()
+    marker = Path(sys.argv[2], "kills", f"{place}-{number}")
+    # paceline keeps files from a program's repeated first lines, so another process removes this one, for one machine.
+    if marker.exists() and subprocess.run(["rm", marker], capture_output=True, check=False).returncode == 0:
+        die()
 
 
 def die(*_):
