@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from paceline.errors import DataError, JobError, ModelError, OptimizerError, ScriptError
+from paceline.errors import DataError, ModelError, OptimizerError, ResumeError, ScriptError
 
 
 @dataclasses.dataclass(frozen=True)
@@ -47,13 +47,6 @@ REFUSALS = [
         OptimizerError,
         "add_param_group() cannot continue the epochs",
         "Call `prepare` again, or start with all groups and give the late ones `lr = 0`.",
-    ),
-    Refusal(
-        "AddParameterGroup",
-        "trainer_resume",
-        JobError,
-        "phase",
-        "Give a long later phase its own run, because a run resumes only from its first.",
     ),
     Refusal("PruneDuringTraining", WORKERS, ModelError, "call prune.identity before prepare()", MASK_FIRST),
     Refusal("PruneDuringTraining", "federation", ModelError, "a layer was added", MASK_FIRST),
@@ -188,10 +181,9 @@ REFUSALS = [
     Refusal(
         "KeepGradients",
         "resume split_resume machines_resume automatic_resume",
-        ScriptError,
+        ResumeError,
         "has not reset it since the last step",
         "Call `zero_grad` in every step, and use momentum.",
-        warns=True,
     ),
     Refusal("", "servers allreduce", ScriptError, "has not reset it", "", warns=True, in_pairs="KeepGradients"),
     Refusal(
@@ -227,14 +219,6 @@ REFUSALS = [
         OptimizerError,
         "lr of the optimizer differs",
         "Average the loss with `worker.all_gather`.",
-        warns=True,
-    ),
-    Refusal(
-        "RateFromBatchIndex",
-        "resume machines_resume automatic_resume",
-        None,
-        "after resuming",
-        "Count the batches in a variable of your own, or use a scheduler.",
         warns=True,
     ),
 ]

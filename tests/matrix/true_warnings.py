@@ -42,16 +42,22 @@ TRUE_WARNINGS = [
         "The script's counter of steps does fall behind, and only the script knows that it does not matter.",
     ),
     TrueWarning(
-        "DataclassBatch",
-        "resume machines_resume automatic_resume",
-        "batch cannot be restored",
-        "Only the script knows that the next batch replaces this object, which could also hold its state.",
+        "SaveEachEpoch",
+        "resume split_resume machines_resume automatic_resume",
+        "are not overwritten",
+        "A replayed epoch would save the checkpoint's weights under its own name.",
     ),
     TrueWarning(
-        "*",
+        "PruneByCurrentWeights",
         "resume split_resume machines_resume automatic_resume",
-        "index is 0 after resuming",
-        "The plain loop stores its index for the idioms, so they may use it.",
+        "changed in the first step after resuming",
+        "Only the script knows that it has passed its own scores.",
+    ),
+    TrueWarning(
+        "AddParameterGroup",
+        "trainer_resume",
+        "training phase",
+        "The resume repeats the later phase, which costs time.",
     ),
 ]
 
