@@ -146,6 +146,7 @@ def test_a_second_copy_leaves_the_first_ones_files_alone(tmp_path, monkeypatch, 
 
 READ_SETTINGS = """
 import helper
+subprocess.list2cmdline(os.environ.values())  # This also reads UNUSED.
 print(json.dumps([1, helper.VALUE, open("settings.yaml").read(), os.environ.get("SMOOTHING"), __name__, sys.argv[0]]))
 """
 
@@ -153,6 +154,7 @@ print(json.dumps([1, helper.VALUE, open("settings.yaml").read(), os.environ.get(
 @pytest.fixture
 def begun(tmp_path, monkeypatch):
     monkeypatch.setenv("SMOOTHING", "0.1")
+    monkeypatch.setenv("UNUSED", "0")
     project = Project(tmp_path, monkeypatch, READ_SETTINGS)
     (project.folder / "helper.py").write_text("VALUE = 1")
     (project.folder / "settings.yaml").write_text("lr: 1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import io
 import os
 import pkgutil
@@ -335,9 +336,19 @@ class FileCalls:
         return loader.source_to_code(Path(version).read_bytes(), path)
 
     def _get_variable(self, plain: Function, /, variables: Any, key: Any) -> Any:
-        if not self._is_training and isinstance(key, str):
+        if not self._is_training and isinstance(key, str) and self._is_read_by_program():
             self._inputs.on_variable(key)
         return plain(variables, key)
+
+    def _is_read_by_program(self) -> bool:
+        """Return whether the program or its Hydra settings ask for a variable. A library may be copying them all."""
+        frame = inspect.currentframe()
+        while frame is not None and frame.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
+            frame = frame.f_back
+        if frame is None:
+            return False
+        file = frame.f_code.co_filename
+        return "omegaconf" in file or (file.endswith(".py") and self._place.own_path(file) is not None)
 
     def _write_natively(self, position: int, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
         if len(args) > position and (path := self._place.own_path(args[position])) is not None:
