@@ -282,7 +282,9 @@ def assigned_gradients(model, ids):
 
 @pytest.mark.parametrize("middle", [nn.LayerNorm, nn.BatchNorm1d])
 @pytest.mark.parametrize("one_pass", [gradient_penalty, gradient_norms, assigned_gradients], ids=lambda f: f.__name__)
-def test_autograd_grad_differentiates_a_pass_of_any_machine(one_pass, middle):
+def test_autograd_grad_differentiates_a_pass_of_any_machine(one_pass, middle, monkeypatch):
+    # Under `create_graph=True`, a custom function fails a check. This one only counts the passes.
+    monkeypatch.setattr("paceline.parallel.sharing.script_graph.is_known_function", lambda each: each is Probe)
     assert_like_one_process("turns", one_pass, lambda: Model(middle=middle(WIDTH)))
 
 
@@ -345,7 +347,7 @@ def test_gradients_are_sent_once_in_a_step_and_during_the_last_backward_pass(way
 
     for (during, after), gradient_bytes in on_machines(way, run):
         assert gradient_bytes < during < 1.1 * gradient_bytes + PASSES * 4 * CLASSES * 8 * (way == "shares")
-        assert after < 200
+        assert after < 550  # Only the manifest follows, with up to 350 bytes of samples for the check of the sum.
 
 
 @pytest.mark.parametrize("one_pass", [unread, own_loss], ids=lambda each: each.__name__)
