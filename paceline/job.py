@@ -227,9 +227,9 @@ class Job:
     With a range such as "1:4", they may come and go."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
-    changes to gradients may not average as in one process. "auto" warns, but refuses a machine that joins with other
-    data, unless the script has read its rank or seed. "stop" makes every finding an error, "warn" none, and "ignore"
-    skips the checks."""
+    changes to gradients may not average as in one process. "auto" warns, but refuses a worker that joins with other
+    data, unless the script has read its rank or seed. Under "auto", `machines` never train with a difference. "stop"
+    makes every finding an error, "warn" none, and "ignore" skips the checks."""
     stop_s: float = 60.0
     """After SIGTERM, SIGHUP or Ctrl-C, workers get this many seconds to reach their next batch, where the checkpoint is
     taken. Twice the longest time between two updates so far is added. A worker that takes longer counts as hung."""

@@ -24,6 +24,7 @@ from torch import nn
 from torch.nn import functional
 
 import paceline
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.cli.entry_point import run as run_cli
 from paceline.errors import ModelError, PacelineError
 from paceline.parallel.audit import gradients as audits
@@ -101,13 +102,15 @@ def run_audits(recipe, way, folder):
         fork_client.ensure_fork_server()
     args = outcomes.arguments(recipe, folder)
     try:
-        paceline.launch(
+        run = paceline.launch(
             train_with_audits, args=args, progress=False, machines=2, threads=1, runs=str(folder), **GIVEN[way]
         )
     except ModelError as error:
         return True, f"refused: {error.what}"
     except (PacelineError, TimeoutError) as error:
         return False, str(error)
+    if precautions := failed_checks.precautions(run.folder):
+        return False, f"a failed check has imposed {', '.join(precautions)}"
     alarms = [line for line in (folder / "output").read_text().splitlines() if re.search("audit|unlike machine", line)]
     return not alarms, alarms[0] if alarms else (folder / "passes").read_text()
 

@@ -80,12 +80,6 @@ def offered_paths(folder: Path) -> list[str]:
     return [file.path for file in listing.files] if listing else []
 
 
-def withheld_files(folder: Path) -> dict[str, list[str]]:
-    """Return the paths that the run in `folder` does not offer, by reason. A folder ends with a slash."""
-    listing = _load(folder)
-    return listing.withheld if listing else {}
-
-
 def _load(folder: Path) -> Listing | None:
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=Listing)

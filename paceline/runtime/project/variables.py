@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
 from enum import Enum, auto
 
 from paceline.runtime.project import rules
@@ -102,13 +101,6 @@ def is_secret(name: str, value: str) -> bool:
     if CREDENTIAL_NAME.fullmatch(name) and not (VOCABULARY_NAME.fullmatch(name) or SWITCH.fullmatch(value)):
         return True
     return SECRET_VALUE.search(value) is not None or rules.holds_secret(os.fsencode(value))
-
-
-def withheld(named: Collection[str]) -> list[str]:
-    """Return the names of this process's secrets that no host gets. `named` is the job's `env`."""
-    return sorted(
-        name for name, value in os.environ.items() if name not in named and kind_of(name, value) is Kind.SECRET
-    )
 
 
 def _describes_machine(name: str, value: str) -> bool:
