@@ -88,7 +88,7 @@ def test_ctrl_c_saves_no_result_and_a_resume_ends_with_the_plain_weights(project
         assert not re.search(r"Traceback|(?<!--)\b(workers?|ranks?|bsp|servers?)\b", said)
         assert (here / "out/model.safetensors").exists() == (not code)
     torch.testing.assert_close(weights(here / "out"), weights(tmp_path / "plain"), rtol=0, atol=1e-5)
-    assert files(there / "out") == ["steps.txt"]  # The script writes that itself.
+    assert files(there / "out") == []  # The script writes its log only where it `should_save`.
 
 
 def test_a_resumed_accelerate_loop_prints_no_metrics_of_replayed_epochs(project, tmp_path):
