@@ -23,7 +23,7 @@ WITHOUT_WORKER = {
     "skip them with `for epoch in worker.epochs(10)` in place of range(10), or with `for step in worker.steps(1000)`": (
         "let the program skip that code after an epoch without batches, and resume again"
     ),
-    "skip completed epochs with worker.epochs(n)": "skip that code after an epoch without batches",
+    "skip the completed epochs with worker.epochs(n)": "skip that code after an epoch without batches",
     "Loop over worker.epochs(n)": "Skip that code after an epoch without batches",
     # Machines and split models
     ", or worker.backward()": "",

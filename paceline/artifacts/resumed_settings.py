@@ -44,7 +44,13 @@ def changes(saved: Job, now: Job) -> list[str]:
     ]
     found += [f"without args.{name}" for name in saved.args if name not in now.args]
     if now.script or now.command:  # Otherwise each worker has a command line of its own.
-        found += _changed_arguments(_words(saved), _words(now))
+        before = _options(_words(saved))
+        after = _options(_words(now))
+        if not now.command:
+            # A script that calls `launch` passes on its whole command line, which also tells it what to resume.
+            before.pop(POSITIONAL, None)
+            after = {name: values for name, values in after.items() if name in before}
+        found += _changed_arguments(before, after)
     return found
 
 
@@ -54,13 +60,13 @@ def _words(job: Job) -> list[str]:
     return [*job.command[has_interpreter:], *job.argv]
 
 
-def _changed_arguments(saved_words: Sequence[str], words: Sequence[str]) -> Iterator[str]:
+def _changed_arguments(saved: dict[str, list[str]], now: dict[str, list[str]]) -> Iterator[str]:
     """Describe the differences by the options' names. Their values stay out of the log, because they may be secrets.
 
-    >>> list(_changed_arguments(["--lr", "0.1", "--epochs=1", "model.width=8"], ["--epochs", "2", "--lr=1"]))
+    >>> saved = _options(["--lr", "0.1", "--epochs=1", "model.width=8"])
+    >>> list(_changed_arguments(saved, _options(["--epochs", "2", "--lr=1"])))
     ['with another value of --lr', 'without the argument model.width']
     """
-    saved, now = _options(saved_words), _options(words)
     for name in saved | now:
         if saved.get(name) == now.get(name) or RESUMING.fullmatch(name):
             continue

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from paceline._version import __version__
 from paceline.artifacts import folder_lock, resume_undo, resumed_settings
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks
 from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
 from paceline.artifacts.events import resumed_runs
 from paceline.artifacts.events.best_effort_file import to_json
@@ -161,6 +161,7 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint | None
     the run starts from its beginning.
     """
     to_utf8(to_table(job))
+    failed_checks.remove_suspects(folder)  # The launcher may have been killed before it could do that.
     machines = job.machines if is_served and job.backend.saves_stages else 0
     checkpoint = checkpoint_folder.resumable(folder, machines, job.has_elastic_machines)
     if checkpoint.manifest.training_stage:

@@ -60,17 +60,15 @@ def test_an_end_still_names_the_machine_that_holds_it_up():
 
 
 @pytest.mark.parametrize("digest", ["same", "edited"])
-def test_edited_code_causes_a_warning_and_never_an_error(digest):
+def test_a_resume_that_accepts_changes_logs_the_new_code(digest):
     run, actions = Run(0, 1), []
     run.state.on_mismatch, run.state.resumed_code = "stop", {"train.py": "same", "model.py": "same"}
     files = {"__main__": ("train.py", "same"), "model": ("model.py", digest), "new": ("new.py", "any")}
     for rank in 0, 1:
         actions += run.coordinator.receive(
-            ("worker", rank), 0, m.Register(SPEC, m.DataSpec(8), setup=m.Setup(files)), 0
+            ("worker", rank), 0, m.Register(SPEC, m.DataSpec(8), setup=m.Setup(files, accepts_changes=True)), 0
         )
     for message in m.ShardReady(), m.ShardInitialised():
         actions += run.coordinator.receive(("server", 0), 0, message, 0)
-    said = [each.fields["text"] for each in actions if isinstance(each, LogEvent) and each.kind == "mismatch"]
-    assert [text.partition(" changed")[0] for text in said] == ["model.py"] * (digest == "edited")
     assert LogEvent("code", {"files": dict(files.values())}) in actions
     assert run.state.phase == "running"

@@ -78,10 +78,11 @@ def test_a_function_that_took_the_command_line_takes_the_current_one():
         ),
         ({"argv": ["--token", "secret", "-v"]}, {}, ["without the argument --token", "without the argument -v"]),
         (
-            {"argv": ["data.csv"]},
-            {"argv": ["b.csv", "-v"]},
+            {"command": ["python", "a.py", "data.csv"]},
+            {"command": ["python", "a.py", "b.csv", "-v"]},
             ["with other positional arguments", "with the new argument -v"],
         ),
+        ({"argv": ["start", "--lr=1"]}, {"argv": ["continue", "--lr=1", "--from", "runs/r"]}, []),
         ({"command": ["python", "a.py", "lr=1"]}, {"command": ["python3", "a.py"]}, ["without the argument lr"]),
         ({"args": {"lr": 1, "epochs": 1}}, {"args": {"epochs": 2}}, ["without args.lr"]),
         ({"precision": "bf16", "seed": 1, "workers": 4}, {"seed": 2}, ["without precision = bf16"]),

@@ -58,8 +58,15 @@ class SameResult:
         shared.pass_check = self._passes
         shared.loss_record.is_on = True
         if self._job.command:  # The author of an unmodified program has never heard of our rules for its branches.
-            causes = likely_causes.explain(self._mesh, self._job, None)  # After diverging, they cannot ask each other.
-            self._mesh.on_divergence = functools.partial(self._on_divergence, shared, max(causes, key=len))
+            self._passes.on_first_step = functools.partial(self._expect_divergence, shared)
+
+    def _expect_divergence(self, shared: SharedModel) -> None:
+        """Find the likely causes now, because diverged machines cannot ask each other.
+
+        Any sooner, the files that this reads would count as those of the program's setup.
+        """
+        causes = likely_causes.explain(self._mesh, self._job, None)
+        self._mesh.on_divergence = functools.partial(self._on_divergence, shared, max(causes, key=len))
 
     def _on_divergence(self, shared: SharedModel, causes: str, error: ScriptError) -> None:
         """Follow the first machine's branch of the program, if the run can continue on that machine alone."""

@@ -105,7 +105,7 @@ def _collect(model: nn.Module | None, reads_environment: bool) -> Facts:
         settings.update(_numbers(f"model.{path}".rstrip("."), vars(module), MAX_DEPTH - 1))
     variables = [word for word in words if word in os.environ] if reads_environment else []
     return Facts(
-        files={word: _hash_file(word) for word in words if os.path.isfile(word) and os.access(word, os.R_OK)},
+        files={word: _hash_file(word) for word in words if os.path.isfile(word)},
         environment={word: xxhash.xxh32_hexdigest(os.fsencode(os.environ[word])) for word in variables},
         settings=settings,
         versions=describe_setup(None).versions,
@@ -123,8 +123,11 @@ def _named_words() -> set[str]:
 
 
 def _hash_file(path: str) -> str:
-    with open(path, "rb") as file:
-        return f"{os.path.getsize(path)} {xxhash.xxh32_hexdigest(file.read(HASHED_BYTES))}"
+    try:
+        with open(path, "rb") as file:
+            return f"{os.path.getsize(path)} {xxhash.xxh32_hexdigest(file.read(HASHED_BYTES))}"
+    except OSError:
+        return "unreadable"
 
 
 def _program_settings() -> Iterator[tuple[str, float]]:

@@ -74,11 +74,13 @@ class MachineComparison(PassCheck):
 
     Attributes:
         is_in_loop: Returns whether a pass that starts now is one of the training loop's.
+        on_first_step: Is called before the first of those passes.
         has_half_precision: Whether a compared pass has computed in 16 bits on any machine.
     """
 
     def __init__(self, shared: SharedModel, on_difference: Callable[[int, str, int], object]) -> None:
         self.is_in_loop: Callable[[], bool] = lambda: True
+        self.on_first_step: Callable[[], object] = lambda: None
         self.has_half_precision = False
         self._shared = shared
         self._mesh = shared.mesh
@@ -99,6 +101,7 @@ class MachineComparison(PassCheck):
             return False
         if self._first_step is None:
             self._first_step = step
+            self.on_first_step()
         if step >= self._next_step:
             steps_here = step - self._first_step
             self._next_step = step + steps_here + 1
