@@ -79,7 +79,7 @@ def key_paths(value, prefix=""):
 @pytest.mark.parametrize("name", record.RESUMED)
 def test_a_checkpoint_resumes(name, release, tmp_path):
     runs = record.unpack(release, "runs", tmp_path)
-    run = paceline.launch(record.train, resume=runs / name)
+    run = paceline.launch(record.train, resume=runs / name, accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
@@ -87,7 +87,7 @@ def test_a_checkpoint_resumes(name, release, tmp_path):
 @pytest.mark.parametrize("name", record_features.SPLIT)
 def test_a_split_models_checkpoint_resumes(name, release, tmp_path):
     runs = record.unpack(release, "features", tmp_path)
-    run = paceline.launch(record_features.train, resume=runs / name)
+    run = paceline.launch(record_features.train, resume=runs / name, accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
@@ -96,7 +96,7 @@ def test_a_checkpoint_with_stage_files_resumes(release, tmp_path):
     runs = record.unpack(release, "features", tmp_path)
     (manifest,) = runs.glob("machines/cuts/*/manifest.json")
     assert json.loads(manifest.read_text())["format"] == 4
-    run = paceline.launch(record_features.train, resume=runs / "machines")
+    run = paceline.launch(record_features.train, resume=runs / "machines", accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / "machines.safetensors"))
 
 
@@ -104,14 +104,14 @@ def test_a_checkpoint_with_stage_files_resumes(release, tmp_path):
 @pytest.mark.parametrize("name", record_machines.LOOPS)
 def test_a_checkpoint_of_machines_that_share_their_steps_resumes(name, release, tmp_path):
     runs = record.unpack(release, "machines", tmp_path)
-    run = paceline.launch(record_machines.train, resume=runs / name)
+    run = paceline.launch(record_machines.train, resume=runs / name, accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
 @each_with_hosts
 def test_a_compressed_sum_resumes_with_its_error_feedback(release, tmp_path):
     runs = record.unpack(release, "hosts", tmp_path)
-    run = paceline.launch(record_hosts.train, resume=runs / "compressed")
+    run = paceline.launch(record_hosts.train, resume=runs / "compressed", accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / "compressed.safetensors"))
 
 

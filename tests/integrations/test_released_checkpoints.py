@@ -25,5 +25,5 @@ def test_a_released_checkpoint_resumes(
 ) -> None:
     monkeypatch.chdir(tmp_path)  # Trainer creates its output folder.
     runs = record.unpack(release, "features", tmp_path)
-    run = paceline.launch(getattr(released_scripts, f"with_{library}"), resume=runs / library)
+    run = paceline.launch(getattr(released_scripts, f"with_{library}"), resume=runs / library, accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{library}.safetensors"))

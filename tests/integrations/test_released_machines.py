@@ -25,10 +25,12 @@ def runs(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 def test_a_checkpoint_that_refers_to_its_base_resumes(name: str, runs: Path) -> None:
     (manifest,) = runs.glob(f"{name}/cuts/*/manifest.json")
     assert json.loads(manifest.read_text())["format"] == 5
-    run = paceline.launch(released_fine_tuning.train, resume=runs / name)
+    run = paceline.launch(released_fine_tuning.train, resume=runs / name, accept_changes=True)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
 def test_an_unmodified_program_resumes(runs: Path) -> None:
-    execute(runs.parent, "paceline run --resume runs/command", PYTHONPATH=str(Path(__file__).parents[2]))
+    execute(
+        runs.parent, "paceline run --resume runs/command --accept-changes", PYTHONPATH=str(Path(__file__).parents[2])
+    )
     torch.testing.assert_close(paceline.Run(runs / "command").weights(), load_file(runs / "command.safetensors"))
