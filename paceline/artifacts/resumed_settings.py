@@ -8,10 +8,11 @@ from collections.abc import Iterator, Sequence
 from paceline.errors import ACCEPT_FIX, JobError
 from paceline.job import Job, shown
 
-SHAPING_RESULTS = (
-    "seed", "accumulate", "batch_size", "precision", "when", "delay", "mix", "merge", "codec", "codec_down", "on_nan",
-)  # fmt: skip
-"""The settings that change what is trained, and with which a checkpoint resumes all the same."""
+SHAPING_RESULTS = ("seed", "accumulate", "batch_size", "precision", "when", "delay", "mix", "merge", "on_nan")
+"""The settings that change what is trained, and with which a checkpoint resumes all the same.
+
+A codec is none of them, because the run only becomes exact without it.
+"""
 
 LENGTH = re.compile(r"(.*\.)?-*((num|n|max|total)[-_]?)?(train(ing)?[-_])?(epochs?|steps|iters|iterations)")
 """The options that say how long to train. A larger number only continues the run."""

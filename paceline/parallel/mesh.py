@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -47,9 +47,13 @@ class Backlog:
 
     Attributes:
         is_accumulating: Whether the script has made such a backward pass since it last used or reset the gradients.
+        incomplete: The ids of the parameters whose gradients lack a pass that has raised, until the script resets them.
     """
 
     is_accumulating = False
+
+    def __init__(self) -> None:
+        self.incomplete: set[int] = set()
 
     def work(self) -> bool:
         """Do a small part of it if any is ready, and return whether that was so."""
@@ -57,9 +61,6 @@ class Backlog:
 
     def drain(self) -> None:
         """Finish this rank's backward passes, which need the weights as they are. One rank may call this alone."""
-
-    def on_reset(self, parameters: Iterable[Tensor]) -> None:
-        """Note that the script has reset these parameters' gradients."""
 
     def settle(self) -> None:
         """Also add what other ranks have computed, so that `.grad` is complete."""

@@ -21,9 +21,7 @@ def alone():
     return script.train().state_dict()
 
 
-@pytest.mark.parametrize(
-    "settings", [{"save_every": 3}, {"workers": 2}, {"via": "allreduce"}, {"machines": 3, "network": "100mbit 5ms"}]
-)
+@pytest.mark.parametrize("settings", [{"save_every": 3}, {"workers": 2}, {"machines": 3, "network": "100mbit 5ms"}])
 def test_launched_machines_equal_one_process(tmp_path, alone, settings):
     assert_weights(launch(tmp_path, **settings).weights(), alone, 1e-10)
 

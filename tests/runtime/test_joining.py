@@ -129,7 +129,7 @@ def test_workers_come_and_go_while_others_train(tmp_path: Path) -> None:
         wait_for(lambda: count(0) > before + 2)
         served.stop()
         code, said = end(first)
-        assert code == 0
+        assert code == 130
         greeting, *warnings, last = said.splitlines(keepends=True)
         assert greeting + last == joined(served, 0, 1).replace("done: ", "done: training was stopped, and ")
         (stopped,) = (line for line in warnings if "stopped on the machine that started it" in line)

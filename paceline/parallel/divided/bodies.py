@@ -17,7 +17,7 @@ from paceline.parallel.audit.gradients import Unauditable, find_mismatch
 from paceline.parallel.closing_audits import CallModes
 from paceline.parallel.divided import audits, rows, submodules
 from paceline.parallel.divided.audits import Audits
-from paceline.parallel.divided.division import Division, find_division, trial_parts
+from paceline.parallel.divided.division import FAILED_ON_PART, Division, find_division, trial_parts
 from paceline.parallel.divided.rehearsal import BodyRehearsal
 from paceline.parallel.divided.site import Site
 from paceline.parallel.findings import FAILED_AUDIT, Finding, Precaution
@@ -128,10 +128,11 @@ class Bodies:
             body.division = None
             body.reason = error.what
             self.failures += 1
+            # A new path has not affected the earlier passes, and nor has a problem for which each of them was checked.
+            may_be_old = is_scheduled or (problem and error.what != problem)
             if isinstance(error, Unauditable):
                 self._mesh.on_finding(Finding(f"{error.what}, so it is not divided", "", last_right_step=None))
-            # A new path has not affected the earlier passes, and nor has a problem for which each of them was checked.
-            elif is_scheduled or (problem and error.what != problem):
+            elif may_be_old and not error.what.startswith(FAILED_ON_PART):  # No earlier pass has raised.
                 self._report(site, body, division, parts, error.what)
             return False
         body.audits.on_audit(time.monotonic() - began_s, is_scheduled)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from paceline.model import batch_norm, trees
+from paceline.parallel.divided.division import FAILED_ON_PART
 from paceline.parallel.divided.mixing import RowTracker
 from paceline.parallel.pass_observer import PassObserver
 from paceline.parallel.sharing import huggingface, saved_tensors
@@ -33,7 +34,7 @@ def find_coupling(model: nn.Module, work: Workload, device: torch.device, blocks
         except Exception as error:
             logger.debug("a trial for couplings between rows failed", exc_info=True)
             errors.append(f"{type(error).__name__}: {error}".partition("\n")[0])
-    return f"the model failed on a part of the batch with {errors[0]}"
+    return f"{FAILED_ON_PART} with {errors[0]}"
 
 
 def _follow_rows(

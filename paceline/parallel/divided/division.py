@@ -36,6 +36,8 @@ from paceline.torch_private import (
 
 logger = logging.getLogger(__name__)
 
+FAILED_ON_PART = "the model failed on a part of the batch"
+
 Rule = int | Literal["mean", "sum", "same"]
 """How an output of the whole batch follows from the parts'. A number is the dimension along which they are joined."""
 
@@ -139,7 +141,7 @@ def find_division(
         except Exception as error:
             logger.debug("a trial of a division failed", exc_info=True)
             found = known if is_out_of_memory(error) else None
-            problems.append(f"the model failed on a part of the batch with {type(error).__name__}: {error}")
+            problems.append(f"{FAILED_ON_PART} with {type(error).__name__}: {error}")
     ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[str]])
     divisions: list[Division] = []
     for division, problems in ranks[auditor : auditor + 1] if parts else ranks:

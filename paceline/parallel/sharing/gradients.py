@@ -96,6 +96,7 @@ class SharedGradients(Backlog):
     """
 
     def __init__(self, placement: Placement, channel: Channel, total: gradient_sums.GradientSum) -> None:
+        super().__init__()
         self.after_backward: list[Callable[[], None]] = []
         self.around_shared_work: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.queue = BackwardQueue()
@@ -122,8 +123,6 @@ class SharedGradients(Backlog):
         """The parameters with a gradient that every rank has computed for itself."""
         self.has_common_gradients = self._is_computing = self._is_paused = self.is_timed = False
         self._awaited_task = -1
-        self._incomplete: set[int] = set()
-        """The ids of the parameters whose gradients may have a part of a failed pass, until the script resets them."""
         self.hooks = PostponedHooks()
         self._ended_passes: int | None = None
         """While the hooks wait for the end of the script's backward pass, so do these calls of `after_backward`."""
@@ -351,10 +350,6 @@ class SharedGradients(Backlog):
             assert isinstance(self._channel, LinkChannel)
             self._channel.mesh.wait(lambda: not len(self.queue))
 
-    def on_reset(self, parameters: Iterable[Tensor]) -> None:
-        if self._incomplete:
-            self._incomplete.difference_update(map(id, parameters))
-
     def settle(self) -> None:
         if not self.passes or self._is_computing:
             return
@@ -405,7 +400,8 @@ class SharedGradients(Backlog):
     def finish(self) -> None:
         """Complete the gradients, and make them bitwise identical on all ranks. A second call does nothing."""
         self.settle()
-        if self._incomplete:
+        if self.incomplete:
+            self._channel.mesh.check_in("using the gradients")  # If only some machines have raised, this names that.
             self._channel.mesh.on_wrong_step(DROPPED_PASS, DROPPED_PASS_FIX)
         placement = self._placement
         names = self._common
@@ -448,7 +444,7 @@ class SharedGradients(Backlog):
         except BaseException:
             self._discard()
             if isinstance(self._channel, LinkChannel) and self._channel.mesh.size > 1:
-                self._incomplete = {id(each) for each in self._parameters if each.requires_grad}
+                self.incomplete = {id(each) for each in self._parameters if each.requires_grad}
             raise
 
     def _discard(self) -> None:

@@ -105,7 +105,7 @@ class WholeParameters:
             nn.Module.zero_grad(self._model, set_to_none)
             return
         self._mesh.backlog.settle()
-        self._mesh.backlog.on_reset(shard.parameter for shard in self.bindings)
+        self._mesh.backlog.incomplete.clear()
         for parameter in self._model.parameters():
             if (binding := self._by_handle_id.get(id(parameter))) is None:
                 parameter.grad = None

@@ -200,7 +200,7 @@ class Binding:
     def drop_gradient(self) -> None:
         """Carry out `parameter.grad = None`. The backlog must be settled."""
         self.shard.mesh.backlog.is_accumulating = False
-        self.shard.mesh.backlog.on_reset([self.shard.parameter])
+        self.shard.mesh.backlog.incomplete.discard(id(self.shard.parameter))
         self.shard.parameter.grad = None
         self._gradients.has_gradient[self] = False
         self._gradients.views.pop(self, None)

@@ -172,10 +172,13 @@ class SplitWorker(Worker):
         self._context.exchange.save_weights(path, archived, upload)
 
     def finish(self, failed: PacelineError | None = None, early: bool = False) -> bool:
-        if failed is None and not early:
+        has_completed = failed is None and not early
+        if has_completed:
             self._mesh.meetings.end_script()
+        by_rank = self._in_flight.pool("the end of the script", (early, has_completed))
+        if all(completed for _, completed in by_rank):  # A signal may have cut the script short on only some ranks.
             self._mesh.closing_audits.run(is_last_chance=True)
-        return super().finish(failed, self._in_flight.pool("the end of the script", early)[0])
+        return super().finish(failed, early=by_rank[0][0])
 
 
 class JoinedSplitWorker(Joined, SplitWorker):
