@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import threading
@@ -100,7 +101,7 @@ def test_a_planted_fault_is_found_at_its_step(check, monkeypatch, without_resume
 def test_a_fault_that_an_audit_corrects_is_reported(check, monkeypatch, without_resume):
     monkeypatch.setenv("FAULT", "wrong_weight_of_mean")
     report = check("--steps 2 -- python train.py audited")
-    assert report["warnings"][0].startswith("an audit found head.weight off by")
+    assert re.match(r"an audit found [\w.]+ off by", report["warnings"][0])  # The fault scales every gradient.
 
 
 def test_a_loop_that_cannot_save_is_still_compared(check):

@@ -6,6 +6,7 @@ import itertools
 import os
 import subprocess
 from collections import namedtuple
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,8 @@ def train(worker: Any) -> None:
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     loader = DataLoader(data, batch_size=7)
     model, optimizer, loader, scheduler = worker.prepare(model, optimizer, loader, scheduler)
-    scales = (1 / count for count in itertools.count(1))
+    scales = ContextVar("scales")  # No checkpoint looks into it.
+    scales.set(1 / count for count in itertools.count(1))
     for epoch in range(5):
         Decaying.factor = 0.5**epoch
         for batch in loader:
@@ -57,7 +59,7 @@ def train(worker: Any) -> None:
                 if "weighted" in traits:
                     worker.weight((batch.y != -100).sum())
                 loss = F.cross_entropy(model(x), batch.y, reduction="sum" if "sum" in traits else "mean")
-                (loss * next(scales) if "generator" in traits else loss).backward()
+                (loss * next(scales.get()) if "generator" in traits else loss).backward()
                 if "clip" in traits:
                     nn.utils.clip_grad_norm_(model.parameters(), 0.1)
                 if "normalize" in traits and epoch:

@@ -65,7 +65,7 @@ def test_an_empty_machine_is_asked_once_through_a_restart_and_a_resume(machines)
     near, far = machines.join("server", log="joined"), fetch(machines)
     assert [process.wait(HANGS_S) for process in (far, near, server)] == [0, 0, 0]
     assert machines.output("far").count(QUESTION) == len(list(machines.root.glob("far/server-*"))) == 1
-    machines.assert_uninterrupted_result(paceline.Run(machines.folder), workers=1, pipeline=2, micro_batches=1)
+    machines.assert_uninterrupted_result(paceline.Run(machines.folder), machines=2, pipeline=2, micro_batches=1)
 
 
 def test_a_detached_join_asks_in_the_foreground_and_keeps_relative_paths(machines):

@@ -62,9 +62,11 @@ class FileCalls:
 
     def __init__(self, place: Place, channel_folder: str) -> None:
         self.before_saving_model: Callable[[], object] = lambda: None
-        self._place, self._channel_folder = place, channel_folder
+        self._place = place
+        self._channel_folder = channel_folder
         self._journal = journal = Journal(place.records, place.project)
-        self._inputs, self._outputs = Inputs(place, journal), Outputs(place, journal)
+        self._inputs = Inputs(place, journal)
+        self._outputs = Outputs(place, journal)
         self._thread = threading.local()
         self._is_training = False
         self._streams: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
@@ -155,7 +157,7 @@ class FileCalls:
                 self._outputs.put_back_missing()
 
     def begin_training(self, continues: bool) -> None:
-        """End the setup. `continues` is whether the run goes on from a position, and not from its beginning.
+        """End the setup. `continues` is whether the run resumes at a saved position, and not at its beginning.
 
         Raises:
             OSError: The run's files cannot be put back.
@@ -174,7 +176,8 @@ class FileCalls:
                 Path(self._channel_folder, TRAINING).touch()
 
     def _put_back(self, continues: bool) -> None:
-        results, streams = self._results, self._open_streams()
+        results = self._results
+        streams = self._open_streams()
         in_use = {path for stream, path in streams.items() if not isinstance(stream, io.TextIOBase)}
         stored = self._saved_sizes if continues else self._journal.first_sizes
         sizes = {self._journal.absolute(path): size for path, size in (stored or {}).items()}

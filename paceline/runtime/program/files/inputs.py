@@ -32,7 +32,8 @@ class Inputs:
     """The files and variables that one process reads during its setup."""
 
     def __init__(self, place: Place, journal: Journal) -> None:
-        self._place, self._journal = place, journal
+        self._place = place
+        self._journal = journal
         self._seen: dict[str, tuple[str, str]] = {}
         """For each file that this process has read, its digest then, and the path that was read in its place."""
         self._words: set[bytes] = set()

@@ -48,7 +48,8 @@ class Outputs:
     """The kept files of one copy. The supervisor and the copy's processes each have an instance."""
 
     def __init__(self, place: Place, journal: Journal) -> None:
-        self._place, self._journal = place, journal
+        self._place = place
+        self._journal = journal
         self._root = Path(place.records, FOLDER)
         self._folder = self._root / place.copy
 
