@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from contextvars import ContextVar
 import time
 from pathlib import Path
 
@@ -59,13 +60,14 @@ def train(worker):
     else:
         model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(rows, 8, shuffle=True))
     passes = 2 if "accumulate" in sys.argv else 1
-    factors = iter(range(1, 100))  # No checkpoint has an iterator's position.
+    factors = ContextVar("factors")  # No checkpoint looks into it.
+    factors.set(iter(range(1, 100)))
     for index, tokens in enumerate(loader, 1):
         if "masks" in sys.argv:
             tokens = tokens * (torch.rand(tokens.shape) > 0.1)
         with torch.autocast("cpu", enabled="bf16" in sys.argv, cache_enabled=False):
             loss = model(tokens)
-        (loss * next(factors) if "forgetful" in sys.argv else loss).backward()
+        (loss * next(factors.get()) if "forgetful" in sys.argv else loss).backward()
         if index % passes == 0:
             nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
