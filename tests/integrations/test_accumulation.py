@@ -29,14 +29,14 @@ class Meeting(torch.autograd.Function):
     """In the last step, the second machine's first pass cannot end before the first machine has begun its second."""
 
     worker: Any = None
-    passes = 0
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor) -> torch.Tensor:
         worker = Meeting.worker
         if worker is not None and worker.version == STEPS - 1 and not is_auditing():
-            Meeting.passes += 1
-            Path(f"began-{worker.process_rank}-{Meeting.passes}").touch()
+            # The files count the passes, because a variable that changes would call for an audit.
+            earlier = list(Path().glob(f"began-{worker.process_rank}-*"))
+            Path(f"began-{worker.process_rank}-{len(earlier) + 1}").touch()
             if worker.process_rank:
                 wait_for(Path("began-0-2").exists)
         return x.clone()

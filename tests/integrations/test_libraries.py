@@ -26,6 +26,7 @@ INSTANCE_STATE = {
     *("_metrics", "_total_train_tokens"),  # TRL
     *("_custom_objects", "_models", "_n_gpu", "_optimizers", "_schedulers"),  # accelerate and Transformers
     "_load_model_state_pre_hook",  # accelerate
+    "_train_batch_size",  # Transformers
     *("_accelerator_connector", "_checkpoint_connector", "_combined_loader", "_computed", "_data_fetcher"),  # Lightning
     *("_forward_cache", "_last_global_step_saved", "_last_train_dl_reload_epoch", "_layer_sync", "_loaded_checkpoint"),
     *("_logger_connector", "_metric_attributes", "_original_handlers", "_predictions", "_signal_connector"),

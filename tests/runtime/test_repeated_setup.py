@@ -51,6 +51,7 @@ FIRST_LINES = {
     "remove": f"os.remove('out/old.txt'); [each.unlink() for each in pathlib.Path('out').glob('*.*')]; {OPEN}",
     "new folder": "os.makedirs('new'); history = open('new/history.csv', 'x')",
     "rename": f"shutil.rmtree('bak', ignore_errors=True); os.rename('out', 'bak'); os.mkdir('out'); {OPEN}",
+    "temporary folder": f"import tempfile; tempfile.tempdir = None; tempfile.gettempdir(); {OPEN}",
     "append": "history = open('out/history.csv', 'a'); print('epoch', file=history)",
     "placeholder": f"pathlib.Path('out/best.pt').write_text('untrained'); {OPEN}",
 }

@@ -3,8 +3,8 @@
 import os
 import subprocess
 import sys
-from contextvars import ContextVar
 import time
+from contextvars import ContextVar
 from pathlib import Path
 
 import numpy as np

@@ -112,7 +112,7 @@ class TrainingLoader(ShardedLoader):
                     raise DataError(*OTHER_ORDER)
                 self._drawn, self._saved_order = self._drawn + 1, ""
                 if consumed is not None:
-                    yield from self._checkpoints.dummies(batch, consumed, length=self._length_if_known())
+                    yield from self._checkpoints.dummies(batch, consumed, length=self.length_if_known())
                     consumed = None
                 self.expect_forward()
                 yield batch

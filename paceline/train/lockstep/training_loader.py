@@ -166,7 +166,7 @@ class ShardReader(LoaderWrapper):
         self._begin_pass()
         can_leave_unread = self._sampling is None or self._can_skip_indices
         self._left_unread = first if can_leave_unread else 0
-        length = self._length_if_known()
+        length = self.length_if_known()
         batches = self._stream() if self._sampling is None else self._loader  # That loader draws from `_indices`.
         loaded = 0
         for batch in batches:
@@ -240,7 +240,7 @@ class ShardReader(LoaderWrapper):
         """Whether a listed loader can leave batches unread. Loader processes need them all for their random state."""
         return self._sampling is not None and not self._loader.num_workers
 
-    def _length_if_known(self) -> int:
+    def length_if_known(self) -> int:
         try:
             return len(self)
         except TypeError:  # A stream need not have a length.

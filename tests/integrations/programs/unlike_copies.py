@@ -11,9 +11,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
-kind = sys.argv[1]
-torch.manual_seed(0)
-X = torch.randn(96, 4).double()
+X = torch.randn(96, 4, generator=torch.Generator().manual_seed(0)).double()
 ROWS = [{"x": x, "labels": x.argmax()} for x in X]
 
 
@@ -98,5 +96,8 @@ def with_accelerate():
     return accelerator.unwrap_model(model)
 
 
-trained = globals()[f"with_{kind.partition('-')[0]}"]()
-torch.save(trained.state_dict(), "weights.pt")
+if __name__ == "__main__":
+    kind = sys.argv[1]
+    torch.manual_seed(0)
+    trained = globals()[f"with_{kind.partition('-')[0]}"]()
+    torch.save(trained.state_dict(), "weights.pt")

@@ -8,7 +8,6 @@ import json
 import os
 import site
 import sys
-import tempfile
 from pathlib import Path
 
 FILE, TRAINING = "files", "files-training"
@@ -32,6 +31,8 @@ class Place:
         project: The working folder of the command.
         records: The folder of the journal and of the kept outputs. It is the run folder, if this host has that.
         first_versions: A private folder that lasts as long as the supervisor. Settings files may hold secrets.
+        temporary: The folder for temporary files. `tempfile` holds a lock while it calls the patched functions to
+            find that, so asking it from one of them would deadlock.
         ignored: Further folders in which paceline writes.
         variables: The digests of the supervisor's environment variables.
         guards_outputs: Whether the copies stand for one process. Those of several workers each mean what they write.
@@ -41,6 +42,7 @@ class Place:
     project: str
     records: str
     first_versions: str
+    temporary: str
     ignored: list[str] = dataclasses.field(default_factory=list)
     variables: dict[str, str] = dataclasses.field(default_factory=dict)
     guards_outputs: bool = True
@@ -85,7 +87,7 @@ class Place:
 
     @functools.cached_property
     def _temporary(self) -> tuple[str, ...]:
-        starts = [os.path.join(os.path.realpath(tempfile.gettempdir()), name) for name in TEMPORARY_FOLDERS]
+        starts = [os.path.join(os.path.realpath(self.temporary), name) for name in TEMPORARY_FOLDERS]
         return tuple(start for start in starts if not self.project.startswith(start))
 
 

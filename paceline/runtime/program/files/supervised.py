@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import logging
 import os
+import tempfile
 from pathlib import Path
 
 from paceline.errors import ACCEPT_FIX, SaveError, ScriptError
@@ -38,6 +39,7 @@ class ProgramFiles:
             project=os.getcwd(),
             records=str(run or private),
             first_versions=str(private / "first-versions"),
+            temporary=tempfile.gettempdir(),
             ignored=[os.path.abspath(folder) for folder in (job.runs, str(private), *ignored) if folder],
             variables=_variable_digests(),
             guards_outputs=job.max_workers == 1,
