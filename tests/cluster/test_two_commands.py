@@ -41,8 +41,9 @@ def test_ctrl_c_and_a_resume_end_with_the_plain_weights(tmp_path):
                     if code:
                         run.wait_for((here / "training").exists)
                         run.process.send_signal(signal.SIGINT)
-                    assert str(tmp_path / "env") in run.expect_exit(code)
-                    joiner.expect_exit()
+                    # A stopped program does not reach its last line, which prints where paceline is installed.
+                    assert (str(tmp_path / "env") in run.expect_exit(code)) == (not code)
+                    joiner.expect_exit(code)
             (here / "slow").unlink(missing_ok=True)
     execute(here, "python loop.py alone")
     torch.testing.assert_close(torch.load(here / "shared.pt"), torch.load(here / "alone.pt"), rtol=0, atol=1e-5)
