@@ -182,7 +182,7 @@ def test_a_detached_run_is_stopped_and_a_joiner_runs_no_shell_unasked(folder):
             joiner.wait_for((folder / "training").exists)
             assert psutil.Process(int((folder / "pid-1").read_text())).ppid() == joiner.process.pid
             execute(folder, "paceline stop runs/r")
-            joiner.expect_exit()
+            joiner.expect_exit(130)
     finally:
         run_cli(["stop", str(folder / "runs/r")])
     assert (folder / "runs/r/model.safetensors").exists()
