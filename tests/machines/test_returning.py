@@ -121,15 +121,52 @@ if worker.process_rank == 0:
 
 
 def test_a_program_saves_only_the_model_that_has_passed(tmp_path):
-    command = ["-m", "paceline", "run", "--machines", "2", "--shares", "1,1", "--threads", "1", "--name", "run"]
-    (tmp_path / "train.py").write_text(PROGRAM)
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
-    with WarmPython([*command, "--", sys.executable, "train.py"], cwd=tmp_path, env=environment) as process:
-        _, errors = process.communicate(timeout=240)
-        assert process.returncode == 0, errors
+    run_program(tmp_path, PROGRAM)
     (saved,) = tmp_path.glob("model-*.pt")
     assert_like_one_process(torch.load(saved), "rows")
-    assert len(restarts(tmp_path / "runs" / "run")) == 1
+
+
+OWN_FILES = """
+import os, torch, paceline
+from tests.machines.test_returning import fit
+
+worker = paceline.join()
+
+
+def prepare(model, optimizer, loader):
+    if os.path.exists("last.pt"):
+        model.load_state_dict(torch.load("last.pt"))
+    marked = {name: 2 * each for name, each in model.state_dict().items()}
+    model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    return model, optimizer, saving(marked, loader)
+
+
+def saving(marked, loader):
+    for batch in loader:
+        if worker.process_rank == 0 and batch[0, 4] == 1:
+            torch.save(marked, "last.pt")
+        yield batch
+
+
+state = fit(prepare, "rows").state_dict()
+if worker.process_rank == 0:
+    torch.save(state, "model.pt")
+"""
+
+
+def run_program(folder, text):
+    command = ["-m", "paceline", "run", "--machines", "2", "--shares", "1,1", "--threads", "1", "--name", "run"]
+    (folder / "train.py").write_text(text)
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    with WarmPython([*command, "--", sys.executable, "train.py"], cwd=folder, env=environment) as process:
+        _, errors = process.communicate(timeout=240)
+        assert process.returncode == 0, errors
+    assert len(restarts(folder / "runs" / "run")) == 1
+
+
+def test_a_program_does_not_continue_from_its_own_suspect_file(tmp_path):
+    run_program(tmp_path, OWN_FILES)
+    assert_like_one_process(torch.load(tmp_path / "model.pt"), "rows")
 
 
 def test_a_check_without_a_recorded_verdict_leaves_no_weights(tmp_path):

@@ -12,6 +12,7 @@ from paceline.errors import ScriptError
 from paceline.job import Job
 from paceline.runtime.program import channel
 from paceline.runtime.program.copies import prepared_environment
+from paceline.runtime.program.files import hiding
 from paceline.runtime.program.files.supervised import ProgramFiles
 
 HEAD = """
@@ -24,6 +25,7 @@ def epochs():
     if saved:
         files.load_state_dict(saved)
     files.on_joining()
+    files.on_loop()
     files.begin_training(continues=bool(saved))
     os.system("sleep 0.02")  # File times are coarse.
     for epoch in range(2 if saved else 0, 5):
@@ -76,8 +78,9 @@ class Project:
     def spawn(self, saved=None, killed_at=None, index=0):
         self._starts += 1
         (link := self.folder.parent / "private" / str(self._starts)).mkdir()
-        self.files.before_start(index)
+        self.files.before_start(index, link)
         self.files.place(index).write(link)
+        self.link = link
         variables = prepared_environment() | {channel.FOLDER: str(link), channel.SEED: "0"}
         words = [sys.executable, "train.py", json.dumps([saved, killed_at])]
         return subprocess.Popen(words, env=variables, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -143,6 +146,46 @@ def test_a_second_copy_leaves_the_first_ones_files_alone(tmp_path, monkeypatch, 
         shared.start(killed_at=0, index=1)
         first.communicate(timeout=120)
     assert shared.contents() == whole.contents()
+
+
+REFUSALS = {
+    "folder": "assert not os.path.exists('new'); os.makedirs('new/logs'); assert os.listdir('new') == ['logs']",
+    "listing": "assert os.listdir('out') == ['old.txt']",
+    "pattern": "assert not list(pathlib.Path('out').rglob('*.pt')) and len(list(os.walk('out'))) == 1",
+    "new file": "open('out/settings.json', 'x').close(); assert os.path.isfile('out/settings.json')",
+    "own checkpoint": "import contextlib\nwith contextlib.suppress(FileNotFoundError): int(open('out/best.pt').read())",
+}
+
+
+@pytest.mark.parametrize("name", REFUSALS)
+def test_a_program_that_fails_beside_its_own_files_starts_as_it_did_at_first(tmp_path, monkeypatch, name):
+    text = f"{REFUSALS[name]}\n{OPEN}{WRITE_RESULTS}"
+    whole = Project(tmp_path / "whole", monkeypatch, text)
+    whole.start()
+    killed = Project(tmp_path / "killed", monkeypatch, text)
+    saved = killed.start(killed_at=4)
+    assert not hiding.hide_after_failure(killed.link)
+    killed.start(saved, code=1)
+    assert hiding.hide_after_failure(killed.link)
+    killed.start(saved, killed_at=3)
+    killed.start(saved)
+    assert killed.contents() == whole.contents()
+
+
+def test_a_program_that_fails_with_hidden_files_too_is_not_started_again(tmp_path, monkeypatch):
+    project = Project(tmp_path, monkeypatch, f"assert not saved; {OPEN}{WRITE_RESULTS}")
+    saved = project.start(killed_at=4)
+    for may_start_again in True, False:
+        project.start(saved, code=1)
+        assert hiding.hide_after_failure(project.link) == may_start_again
+
+
+def test_after_a_failed_check_a_setup_finds_its_cache_and_no_result_of_training(tmp_path, monkeypatch):
+    look = "print(json.dumps(sorted(os.listdir('out')))); saved and sys.exit(); open('out/cache', 'w').close()"
+    project = Project(tmp_path, monkeypatch, f"{look}; {OPEN}{WRITE_RESULTS}files.on_failed_check()")
+    project.start()
+    assert project.start(saved={"sizes": {}}) == ["cache", "old.txt"]
+    assert project.contents()["out/best.pt"] == "epoch 1"
 
 
 READ_SETTINGS = """

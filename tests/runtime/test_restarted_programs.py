@@ -59,6 +59,29 @@ def test_a_killed_program_whose_script_was_edited_ends_with_the_plain_files(tmp_
     assert "train.py changed since the run began" in execute(tmp_path, "paceline run --resume runs/r", 2)
 
 
+REFUSE = 'assert not os.path.exists("out"), "the output folder exists"'
+REFUSING_SCRIPTS = {
+    "before joining": SCRIPT.replace('shutil.rmtree("out", ignore_errors=True)', REFUSE),
+    "after joining": SCRIPT.replace(
+        'shutil.rmtree("out", ignore_errors=True)',
+        f'import paceline\nif "alone" not in sys.argv: worker = paceline.join()\n'
+        f'if "alone" in sys.argv or worker.process_rank == 0: {REFUSE}\n'
+        f"else: time.sleep(1)",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", REFUSING_SCRIPTS)
+def test_a_program_that_refuses_an_existing_output_folder_survives_a_kill(tmp_path, name):
+    (tmp_path / "train.py").write_text(REFUSING_SCRIPTS[name])
+    execute(tmp_path, "python train.py alone")
+    plain = {path.name: path.read_text() for path in (tmp_path / "out").iterdir()}
+    (tmp_path / "out").rename(tmp_path / "plain")
+    (tmp_path / "crash").touch()
+    assert "with those hidden" in execute(tmp_path, "paceline run --machines 2 --save-every 5 -- train.py")
+    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == plain
+
+
 def test_a_script_that_catches_its_suspension_saves_no_model(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     (tmp_path / "slow").touch()

@@ -5,9 +5,19 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from typing import NoReturn
+from collections.abc import Callable
+from typing import Any, NoReturn
 
-from paceline.errors import Interrupted, PacelineError, SaveError, ScriptError, StopRequested, Suspended, TrainError
+from paceline.errors import (
+    CheckFailed,
+    Interrupted,
+    PacelineError,
+    SaveError,
+    ScriptError,
+    StopRequested,
+    Suspended,
+    TrainError,
+)
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.out_of_memory import is_out_of_memory
@@ -45,9 +55,20 @@ def join_program() -> Joined:
     joining.worker = worker
     if file_calls.current is not None:
         _connect_files(worker, file_calls.current)
-    sys.excepthook = print_error  # The supervisor prints paceline's errors, and sets the exit code.
+    # The supervisor prints paceline's errors, and sets the exit code.
+    sys.excepthook = functools.partial(_on_uncaught_error, joining, print_error)
     rng_state.restore(random_states)
     return worker
+
+
+def _on_uncaught_error(joining: _ProgramJoin, print_error: Callable[..., object], *arguments: Any) -> None:
+    """Print the error. If the program may be refusing its run's files, end like a killed copy, which starts again."""
+    print_error(*arguments)
+    error = arguments[1]
+    is_own = isinstance(error, Exception) and not isinstance(error, PacelineError) and not is_out_of_memory(error)
+    if is_own and joining.may_start_again and file_calls.current is not None and file_calls.current.give_up_start():
+        sys.stdout.flush()
+        os._exit(1)
 
 
 def _connect_files(worker: Joined, files: file_calls.FileCalls) -> None:
@@ -56,6 +77,7 @@ def _connect_files(worker: Joined, files: file_calls.FileCalls) -> None:
     state = context.state
 
     def begin_training(*_: object) -> None:
+        files.on_loop()
         if state.is_replaying:
             return
         try:
@@ -92,16 +114,25 @@ class _ProgramJoin(RestartableJoin):
         super().__init__(given.invitation, rank, {}, machine, mirror, preparation.origin, is_quiet=given.is_local)
         self.restart_at_exit()
 
+    @property
+    def may_start_again(self) -> bool:
+        """Whether the run has not failed, and would wait for a new copy in place of this one."""
+        group = self.joined.group
+        has_failed = group is not None and group.failure.error is not None
+        return not has_failed and self.joined.slot.spec.to_job().when_lost == "restart"
+
     def is_harmless(self, error: BaseException) -> bool:
         """Return whether this is a further worker's own error after training. Machines ask their leader instead."""
         return self.joined.group is None and self._channel.is_dispensable and not isinstance(error, PacelineError)
 
     def restart_after(self, error: BaseException | None) -> None:
+        group = self.joined.group
+        if group is not None and isinstance(group.failure.error, CheckFailed) and file_calls.current is not None:
+            file_calls.current.on_failed_check()
         if not self.interrupts.was_received:
             super().restart_after(error)
         if self._channel.trainer != os.getpid():
             return
-        group = self.joined.group
         if error is not None and is_out_of_memory(error) and group is not None:
             error = group.failure.error or error  # The run's version says what to change.
         if isinstance(error, PacelineError):

@@ -24,6 +24,7 @@ from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, S
 from paceline.runtime.process.interpreter import THREADS, hash_seed_variables, path_variables
 from paceline.runtime.program import channel, command, host_gpus, standby
 from paceline.runtime.program.channel import Assignment, Channel
+from paceline.runtime.program.files import hiding
 from paceline.runtime.program.files.supervised import ProgramFiles
 from paceline.runtime.program.output import ProgramOutput, secret_values
 
@@ -74,6 +75,12 @@ class Copy:
         if self.channel.trainer is None or self.channel.has_reported_end:
             return 128 - code if code < 0 else code
         return -signal.SIGKILL if code and self.channel.trainer != self._process.pid else code
+
+    @property
+    def has_ended_unexplained(self) -> bool:
+        """Whether the program has ended by itself, and not with one of paceline's errors."""
+        was_killed = (self._process.returncode or 0) < 0
+        return not (was_killed or self.channel.refusal or self.channel.error)
 
     def send_signal(self, number: int) -> None:
         """Signal the training process alone if there is one, because its parent would kill it before it has saved."""
@@ -189,17 +196,25 @@ class Copies:
         if self._assignment.is_local and index and isinstance(copy.channel.error, NoPlace):  # It has stayed spare.
             self._carry_out(self._decisions.on_exit(index, 0, time.monotonic()))
             return
+        is_wanted = may_start and not self._signal
+        if is_wanted and copy.has_ended_unexplained and hiding.hide_after_failure(copy.channel.folder):
+            logger.warning("the program has failed beside its run's files; starting it again with those hidden")
+            self._start_again(index)
+            return
         commands = self._decisions.on_exit(index, code, time.monotonic())
         if Restart(index) in commands and may_start and self._job.when_lost == "restart":
             logger.warning("the program's training process was killed, perhaps for lack of memory; starting it again")
-            try:
-                self._start(index)
-            except PacelineError as error:  # Its first lines would do harm.
-                self.error = self.error or error
-                self.send_signal(signal.SIGINT)
+            self._start_again(index)
         else:
             self.error = self.error or self._error_of(copy, code, is_shown=not index)
             self._carry_out(commands)
+
+    def _start_again(self, index: int) -> None:
+        try:
+            self._start(index)
+        except PacelineError as error:  # Its first lines would do harm.
+            self.error = self.error or error
+            self.send_signal(signal.SIGINT)
 
     def _error_of(self, copy: Copy, code: int, is_shown: bool) -> PacelineError | None:
         error = copy.channel.refusal or copy.channel.error
@@ -231,31 +246,37 @@ class Copies:
         elif self._script is not None:
             for index in self._unstarted:
                 if index not in self._on_standby:
-                    self._on_standby[index] = self._spawn(index, standby_script=self._script)
+                    link = self._open_channel(index)
+                    standby.request(link.folder, self._script)
+                    self._on_standby[index] = self._spawn(link)
 
     def _start(self, index: int) -> None:
+        waiting = self._on_standby.get(index)
+        if waiting is not None and waiting.poll() is not None:
+            waiting = None
+        link = self._open_channel(index) if waiting is None else waiting.channel
         if self._files is not None:
-            self._files.before_start(index)
-        copy = self._on_standby.pop(index, None)
-        if copy is not None and copy.poll() is None:
-            standby.release(copy.channel.folder)
-        else:
-            copy = self._spawn(index)
-        self._running[index] = copy
+            self._files.before_start(index, link.folder)
+        self._on_standby.pop(index, None)
+        if waiting is not None:
+            standby.release(link.folder)
+        self._running[index] = waiting or self._spawn(link)
 
-    def _spawn(self, index: int, standby_script: str | None = None) -> Copy:
+    def _open_channel(self, index: int) -> Channel:
         assignment = msgspec.structs.replace(self._assignment, index=index)
         link = Channel.create(self._folder / secrets.token_hex(4), assignment)
         if self._files is not None:
             self._files.place(index).write(link.folder)
         if not index:
             self.first = link
-        if standby_script is not None:
-            standby.request(link.folder, standby_script)
+        return link
+
+    def _spawn(self, link: Channel) -> Copy:
+        index = link.assignment.index
         words = command.resolve(self._job.command)
         log = self._logs / f"program-{index}.log"
         with namespaces.inside(host) if (host := self._host_of(index)) else contextlib.nullcontext():
-            return Copy(words, self._environment(assignment), link, log)
+            return Copy(words, self._environment(link.assignment), link, log)
 
     def _environment(self, assignment: Assignment) -> dict[str, str]:
         job = self._job

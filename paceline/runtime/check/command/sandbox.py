@@ -14,23 +14,22 @@ import errno
 import functools
 import hashlib
 import os
-import pkgutil
 import shutil
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from paceline.runtime.check.command.file_links import restoring_deleted_files
+from paceline.runtime.program.files import patching
+from paceline.runtime.program.files.patching import Entries, Function, Patches
+from paceline.runtime.program.files.place import is_inside
 
 JOURNAL = "new-files"
 SYSTEM_FOLDERS = ("/dev", "/proc", "/sys")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
 
 NATIVE_WRITERS = {
-    "torch": {"torch.serialization._open_zipfile_writer": 0, "torch._C.ScriptModule.save": 1},
-    "safetensors.torch": {"safetensors.torch.serialize_file": 1},
-    "safetensors.numpy": {"safetensors.numpy.serialize_file": 1},
+    **patching.NATIVE_WRITERS,
     "pyarrow.parquet": {"pyarrow.parquet.ParquetWriter.__init__": 1},
     "h5py": {"h5py.File.__init__": 1},
     "sqlite3": {"sqlite3.connect": 0, "sqlite3.dbapi2.connect": 0},
@@ -39,8 +38,6 @@ NATIVE_WRITERS = {
 
 UPDATING_WRITERS = ("h5py", "sqlite3")
 """These may read the file too."""
-
-Function = Callable[..., Any]
 
 
 class Sandbox:
@@ -53,57 +50,35 @@ class Sandbox:
         self._has_hidden = False
         self._new: set[str] = set()
         self._journal_bytes = 0
-        self._thread = threading.local()
+        self._patches = Patches()
 
     def install(self) -> None:
         """Patch Python's file functions for the rest of the process."""
         for name in ("builtins.open", "io.open"):
-            self._patch(name, self._open)
-        self._patch("os.open", self._open_descriptor)
-        self._patch("os.truncate", functools.partial(self._write_natively, 0, True))
+            self._patches.add(name, self._open)
+        self._patches.add("os.open", self._open_descriptor)
+        self._patches.add("os.truncate", functools.partial(self._write_natively, 0, True))
         for name in ("os.remove", "os.unlink", "os.rmdir"):
-            self._patch(name, self._remove)
+            self._patches.add(name, self._remove)
         for name in ("os.rename", "os.replace"):
-            self._patch(name, self._rename)
+            self._patches.add(name, self._rename)
         for name in ("os.link", "os.symlink"):
-            self._patch(name, self._link)
+            self._patches.add(name, self._link)
         for name in ("os.chmod", "os.utime"):
-            self._patch(name, self._change_metadata)
-        self._patch("os.mkdir", self._make_folder)
-        self._patch("shutil.rmtree", self._remove_tree)
+            self._patches.add(name, self._change_metadata)
+        self._patches.add("os.mkdir", self._make_folder)
+        self._patches.add("shutil.rmtree", self._remove_tree)
 
     def patch_library(self, module: str) -> None:
         """Patch the entries of `NATIVE_WRITERS` for a module that has just been imported."""
         for name, position in NATIVE_WRITERS[module].items():
             with contextlib.suppress(AttributeError):  # This version of the library has no such function.
-                self._patch(name, functools.partial(self._write_natively, position, module in UPDATING_WRITERS))
-
-    def _patch(self, name: str, handler: Function) -> None:
-        owner_name, _, attribute = name.rpartition(".")
-        owner = pkgutil.resolve_name(owner_name)
-        plain = getattr(owner, attribute)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            is_relative = any(value is not None for key, value in kwargs.items() if key.endswith("dir_fd"))
-            if is_relative or getattr(self._thread, "is_handling", False):
-                return plain(*args, **kwargs)
-            self._thread.is_handling = True  # The handlers use the same functions.
-            try:
-                return handler(plain, *args, **kwargs)
-            finally:
-                self._thread.is_handling = False
-
-        # A built-in function that a class stores, as in `_unlink = os.unlink`, must not become a method.
-        patched = functools.update_wrapper(call if hasattr(plain, "__get__") else functools.partial(call), plain)
-        setattr(owner, attribute, patched)
-        for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if owner is os and plain in capable:
-                capable.add(patched)
+                self._patches.add(name, functools.partial(self._write_natively, position, module in UPDATING_WRITERS))
 
     # Which files are the user's ---------------------------------------------------------------------------------------
 
     def _is_own(self, path: str) -> bool:
-        return any(_is_inside(path, folder) for folder in self._own_folders)
+        return any(is_inside(path, folder) for folder in self._own_folders)
 
     def _is_original(self, path: str) -> bool:
         """Return whether this file or folder was there before the run."""
@@ -152,10 +127,10 @@ class Sandbox:
     def _hide(self, path: str) -> None:
         if not self._has_hidden:  # Most programs delete nothing, and keep their fast `os.stat`.
             self._has_hidden = True
-            self._patch("os.stat", self._stat)
-            self._patch("os.lstat", self._stat)
-            self._patch("os.listdir", self._list_names)
-            self._patch("os.scandir", self._list_entries)
+            self._patches.add("os.stat", self._stat)
+            self._patches.add("os.lstat", self._stat)
+            self._patches.add("os.listdir", self._list_names)
+            self._patches.add("os.scandir", self._list_entries)
         self._hidden.add(path)
         Path(self._copy_of(path)).unlink(missing_ok=True)
 
@@ -166,9 +141,9 @@ class Sandbox:
             target = self._for_reading(file)
         else:
             target = self._for_writing(file, keeps_contents="w" not in mode)
-        if kwargs.get("opener") is not None:  # It calls `os.open`, perhaps for another path, as `tempfile` does.
-            self._thread.is_handling = False
-        return plain(target, mode, *args, **kwargs)
+        # An opener calls `os.open`, perhaps for another path, as `tempfile` does.
+        with self._patches.bypassed(kwargs.get("opener") is None):
+            return plain(target, mode, *args, **kwargs)
 
     def _open_descriptor(self, plain: Function, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
         if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC):
@@ -262,31 +237,12 @@ class Sandbox:
     def _list_names(self, plain: Function, /, path: Any = ".") -> list[Any]:
         return [name for name in plain(path) if not self._is_hidden(path, name)]
 
-    def _list_entries(self, plain: Function, /, path: Any = ".") -> _Entries:
+    def _list_entries(self, plain: Function, /, path: Any = ".") -> Entries:
         with plain(path) as entries:
-            return _Entries([each for each in entries if not self._is_hidden(path, each.name)])
+            return Entries([each for each in entries if not self._is_hidden(path, each.name)])
 
     def _is_hidden(self, folder: Any, name: str | bytes) -> bool:
         return _is_path(folder) and os.path.join(_resolved(folder), os.fsdecode(name)) in self._hidden
-
-
-class _Entries(contextlib.AbstractContextManager["_Entries"]):
-    """Has the interface of what `os.scandir` returns."""
-
-    def __init__(self, entries: Sequence[os.DirEntry[Any]]) -> None:
-        self._entries = iter(entries)
-
-    def __iter__(self) -> Iterator[os.DirEntry[Any]]:
-        return self
-
-    def __next__(self) -> os.DirEntry[Any]:
-        return next(self._entries)
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        self._entries = iter(())
 
 
 @contextlib.contextmanager
@@ -307,9 +263,9 @@ def _remove_new_files(folder: Path, began_ns: int) -> None:
     journal = folder / JOURNAL
     entries = journal.read_bytes().split(b"\0")[:-1] if journal.exists() else []
     named = [os.path.expanduser("~/.cache"), *filter(None, map(os.environ.get, CACHE_VARIABLES))]
-    caches = [each for each in map(os.path.realpath, named) if not _is_inside(os.getcwd(), each)]
+    caches = [each for each in map(os.path.realpath, named) if not is_inside(os.getcwd(), each)]
     for path in map(os.fsdecode, reversed(entries)):
-        if any(_is_inside(path, cache) for cache in caches):
+        if any(is_inside(path, cache) for cache in caches):
             continue
         if os.path.isdir(path) and not os.path.islink(path):
             _remove_new_folder(path, began_ns)
@@ -331,10 +287,6 @@ def _remove_new_folder(path: str, began_ns: int) -> None:
 
 def _is_path(file: Any) -> bool:
     return isinstance(file, str | bytes | os.PathLike)
-
-
-def _is_inside(path: str, folder: str) -> bool:
-    return path == folder or path.startswith(folder + os.sep)
 
 
 def _resolved(file: Any) -> str:

@@ -8,7 +8,8 @@ the first copy in a project's folder. Other copies leave its files alone during 
 2. `journal.py` lists what the copies have read during setup, and what they have written at any time.
 3. `inputs.py` keeps the first version of what was read, and `earlier_script.py` runs that of an edited script.
 4. `outputs.py` keeps what was written before a copy starts again, and puts it back when the copy trains.
-5. `file_calls.py` patches Python's file functions in each process of a copy, and calls the three above.
+5. `hiding.py` lets a setup miss those files, if it has failed beside them or if they hold suspect weights.
+6. `file_calls.py` patches Python's file functions in each process of a copy, with `patching.py`, and calls the above.
 
 These modules load before the script in every Python process of a command, so they import no library.
 """

@@ -7,32 +7,27 @@ import functools
 import inspect
 import io
 import os
-import pkgutil
 import shutil
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from typing import IO, Any
 
+from paceline.runtime.program.files import hiding
 from paceline.runtime.program.files.inputs import InputChanged, Inputs
 from paceline.runtime.program.files.journal import Journal, upwards
 from paceline.runtime.program.files.outputs import WEIGHTS, Outputs
+from paceline.runtime.program.files.patching import NATIVE_WRITERS, Function, Patches
 from paceline.runtime.program.files.place import OWNER, TRAINING, Place, is_inside
-
-NATIVE_WRITERS = {
-    "torch": {"torch.serialization._open_zipfile_writer": 0, "torch._C.ScriptModule.save": 1},
-    "safetensors.torch": {"safetensors.torch.serialize_file": 1},
-    "safetensors.numpy": {"safetensors.numpy.serialize_file": 1},
-}
-"""By module, the functions that write a model without Python's `open`, and the position of its path."""
 
 EARLIER_SCRIPT = "paceline.runtime.program.files.earlier_script"
 
-Function = Callable[..., Any]
+IN_BETWEEN = (__name__, Patches.__module__, "os", "collections.abc")
+"""The modules whose frames lie between a handler and the code that reads a variable."""
 
 current: FileCalls | None = None
 """The instance of this process, if it belongs to a program whose files are recorded."""
@@ -67,7 +62,9 @@ class FileCalls:
         self._journal = journal = Journal(place.records, place.project)
         self._inputs = Inputs(place, journal)
         self._outputs = Outputs(place, journal)
-        self._thread = threading.local()
+        self._hiding = hiding.Hiding(place, journal, channel_folder)
+        self._patches = Patches()
+        self._has_reached_loop = False
         self._is_training = False
         self._streams: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
         """The files that the owner has opened for writing."""
@@ -85,54 +82,23 @@ class FileCalls:
     def install(self, after_import: Callable[[str, Function], None]) -> None:
         """Patch the functions for the rest of the process."""
         for name in ("builtins.open", "io.open"):
-            self._patch(name, self._open)
-        self._patch("io.open_code", self._open_code)
-        self._patch("importlib.machinery.SourceFileLoader.get_code", self._get_code)
+            self._patches.add(name, self._open)
+        self._patches.add("io.open_code", self._open_code)
+        self._patches.add("importlib.machinery.SourceFileLoader.get_code", self._get_code)
         for name in ("os.remove", "os.unlink", "os.rmdir", "shutil.rmtree"):
-            self._patch(name, self._remove)
+            self._patches.add(name, self._remove)
         for name in ("os.rename", "os.replace"):
-            self._patch(name, self._rename)
-        self._patch("os.mkdir", self._make_folder)
-        self._patch("os._Environ.__getitem__", self._get_variable)
+            self._patches.add(name, self._rename)
+        self._patches.add("os.mkdir", self._make_folder)
+        self._patches.add("os._Environ.__getitem__", self._get_variable)
+        self._hiding.install(self._patches)
         for module, writers in NATIVE_WRITERS.items():
             after_import(module, functools.partial(self._patch_writers, writers))
 
     def _patch_writers(self, writers: Mapping[str, int], _module: object) -> None:
         for name, position in writers.items():
             with contextlib.suppress(AttributeError):  # This version of the library has no such function.
-                self._patch(name, functools.partial(self._write_natively, position))
-
-    def _patch(self, name: str, handler: Function) -> None:
-        owner_name, _, attribute = name.rpartition(".")
-        owner = pkgutil.resolve_name(owner_name)
-        plain = getattr(owner, attribute)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            is_relative = any(value is not None for key, value in kwargs.items() if key.endswith("dir_fd"))
-            if is_relative or getattr(self._thread, "is_handling", False):
-                return plain(*args, **kwargs)
-            self._thread.is_handling = True
-            try:
-                return handler(plain, *args, **kwargs)
-            finally:
-                self._thread.is_handling = False
-
-        # A built-in function that a class stores, as in `_unlink = os.unlink`, must not become a method.
-        patched = functools.update_wrapper(call if hasattr(plain, "__get__") else functools.partial(call), plain)
-        setattr(owner, attribute, patched)
-        for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if owner is os and plain in capable:
-                capable.add(patched)
-
-    @contextlib.contextmanager
-    def _unpatched(self) -> Iterator[None]:
-        """Let this thread use the plain functions."""
-        before = getattr(self._thread, "is_handling", False)
-        self._thread.is_handling = True
-        try:
-            yield
-        finally:
-            self._thread.is_handling = before
+                self._patches.add(name, functools.partial(self._write_natively, position))
 
     # The life of a copy -----------------------------------------------------------------------------------------------
 
@@ -147,14 +113,33 @@ class FileCalls:
         return self._place.guards_outputs and not self._place.is_owner and self._is_in_setup
 
     def is_edited(self, script: str) -> bool:
-        with self._unpatched():
+        with self._patches.bypassed():
             return self._for_reading(script) != script
 
     def on_joining(self) -> None:
         """Give the owner back what this copy's shell commands have deleted, before it goes on."""
-        with self._unpatched():
+        with self._patches.bypassed():
+            hiding.mark_joined(Path(self._channel_folder))
             if self._spares_owner and not self._outputs.is_owner_in_setup:
                 self._outputs.put_back_missing()
+
+    def on_loop(self) -> None:
+        """Show the program all of its files, because it has reached its loop and will not choose its start again."""
+        self._has_reached_loop = True
+        self._hiding.end()
+
+    def on_failed_check(self) -> None:
+        """Keep every later setup from continuing with what training has saved so far."""
+        with self._patches.bypassed():
+            self._journal.add("failed check", self._place.copy, value=time.time_ns())
+
+    def give_up_start(self) -> bool:
+        """Return whether the program's error may come from the run's own files, and then leave it to the supervisor.
+
+        The caller must end the process at once, before the run hears of that error.
+        """
+        with self._patches.bypassed():
+            return not self._has_reached_loop and hiding.withdraw_joining(Path(self._channel_folder))
 
     def begin_training(self, continues: bool) -> None:
         """End the setup. `continues` is whether the run resumes at a saved position, and not at its beginning.
@@ -164,7 +149,7 @@ class FileCalls:
         """
         if self._is_training:
             return
-        with self._unpatched():
+        with self._patches.bypassed():
             self._flush()
             if self._place.is_owner and self._place.guards_outputs:
                 self._put_back(continues)
@@ -196,10 +181,11 @@ class FileCalls:
 
     def before_restart(self) -> None:
         """Keep the run's files, because this process is about to run its script again. Raises OSError."""
-        with self._unpatched():
+        with self._patches.bypassed():
             self._flush()
             self._outputs.keep()
             Path(self._channel_folder, TRAINING).unlink(missing_ok=True)
+            hiding.mark_start(self._place, self._journal, Path(self._channel_folder))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the lengths of the text files that are open, or are appended to."""
@@ -231,6 +217,7 @@ class FileCalls:
             return file
         if path in self._private:
             return self._private[path]
+        self._hiding.raise_if_hidden(file)
         self._has_read_results |= path in self._results and path not in self._touched
         try:
             version = self._inputs.first_version(path)
@@ -250,16 +237,18 @@ class FileCalls:
         if path.endswith(WEIGHTS) and threading.current_thread() is threading.main_thread():
             self.before_saving_model()
         is_replaced = not set(mode).isdisjoint("wx")
+        is_kept = path in self._results or self._hiding.hides(path)
+        self._hiding.show(path)
         reads_content = "+" in mode and not is_replaced
         if self._spares_owner and not reads_content and self._is_left_to_owner(path):
             return self._private_file(path, is_whole=is_replaced or path in self._touched)
-        if is_replaced and path in self._results and path not in self._touched and self._is_in_setup:
+        if is_replaced and is_kept and path not in self._touched and self._is_in_setup:
             with contextlib.suppress(OSError):
                 if "x" in mode or os.stat(path).st_nlink > 1:  # The kept file may be a link to this one.
                     os.unlink(path)
         self._touched.add(path)
         if self._place.copy not in self._journal.written.get(path, ()):
-            self._journal.add("wrote", self._place.copy, path)
+            self._journal.add("wrote", self._place.copy, path, not os.path.lexists(path))
         return path
 
     def _is_left_to_owner(self, path: str) -> bool:
@@ -322,7 +311,7 @@ class FileCalls:
         descriptor = raw.fileno()
 
         def write(data: Any) -> int:
-            with self._unpatched():
+            with self._patches.bypassed():
                 self._outputs.on_append(path, os.fstat(descriptor).st_size, len(data))
             return os.write(descriptor, data)
 
@@ -346,7 +335,7 @@ class FileCalls:
     def _is_read_by_program(self) -> bool:
         """Return whether the program or its Hydra settings ask for a variable. A library may be copying them all."""
         frame = inspect.currentframe()
-        while frame is not None and frame.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
+        while frame is not None and frame.f_globals.get("__name__") in IN_BETWEEN:
             frame = frame.f_back
         if frame is None:
             return False
@@ -419,7 +408,9 @@ class FileCalls:
             self._journal.refresh()
             is_left_to_owner = self._spares_owner and not self._touched.isdisjoint(upwards(own))
             is_of_run = (own in self._journal.made or is_left_to_owner) and self._place.guards_outputs
-            if own in self._made or not (is_of_run and os.path.isdir(own)):
+            if self._hiding.hides(own):
+                os.utime(own)  # All processes of this start see it from now on.
+            elif own in self._made or not (is_of_run and os.path.isdir(own)):
                 raise
         self._made.add(own)
 

@@ -18,6 +18,7 @@ class Journal:
 
     Attributes:
         written: The copies that have written each file.
+        created: The files that did not exist before the run wrote them.
         made: The copies that have created each folder.
         removed: What was deleted or renamed, and whether that has happened during a setup.
         renamed: The source and target of each rename during a setup.
@@ -25,10 +26,12 @@ class Journal:
         variables: The digest of each environment variable that a setup has read.
         setups: When the owner's setups have begun (True) and ended (False), by `time.time_ns()`.
         first_sizes: The lengths of the owner's logs when training first began.
+        failed_check_ns: When a check last found the trained weights suspect, or 0.
     """
 
     def __init__(self, folder: str, project: str) -> None:
         self.written: dict[str, set[str]] = {}
+        self.created: set[str] = set()
         self.made: dict[str, set[str]] = {}
         self.removed: dict[str, bool] = {}
         self.renamed: set[tuple[str, str]] = set()
@@ -36,7 +39,9 @@ class Journal:
         self.variables: dict[str, str] = {}
         self.setups: dict[int, bool] = {}
         self.first_sizes: dict[str, int] | None = None
-        self._file, self._project = os.path.join(folder, FILE), project
+        self.failed_check_ns = 0
+        self._file = os.path.join(folder, FILE)
+        self._project = project
         self._read_bytes = 0
         self.refresh()
 
@@ -76,6 +81,10 @@ class Journal:
         """Return whether the run has written or deleted this file, or has created a folder above it."""
         return path in self.written or any(each in self.made or each in self.removed for each in upwards(path))
 
+    def is_new(self, path: str) -> bool:
+        """Return whether the run has created this file or folder, or a folder above it."""
+        return path in self.created or any(each in self.made for each in upwards(path))
+
     def is_of_training(self, modified_ns: int) -> bool:
         """Return whether a file with this time was last written while the owner trained, and not by its setup."""
         earlier = [at_ns for at_ns in self.setups if at_ns < modified_ns]
@@ -86,6 +95,8 @@ class Journal:
         match kind:
             case "wrote":
                 self.written.setdefault(path, set()).add(copy)
+                if value:
+                    self.created.add(path)
             case "made":
                 self.made.setdefault(path, set()).add(copy)
             case "removed":
@@ -99,6 +110,8 @@ class Journal:
             case "accepted":
                 self.inputs.clear()
                 self.variables.clear()
+            case "failed check":
+                self.failed_check_ns = max(value, self.failed_check_ns)
             case "setup":
                 self.setups[value] = True
             case "training":

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paceline.errors import ACCEPT_FIX, SaveError, ScriptError
 from paceline.job import Job
-from paceline.runtime.program.files import inputs, outputs
+from paceline.runtime.program.files import hiding, inputs, outputs
 from paceline.runtime.program.files.journal import Journal
 from paceline.runtime.program.files.place import Place
 from paceline.runtime.project import variables
@@ -61,7 +61,7 @@ class ProgramFiles:
     def place(self, index: int) -> Place:
         return dataclasses.replace(self._place, copy=f"{self._prefix}{index}")
 
-    def before_start(self, index: int) -> None:
+    def before_start(self, index: int, channel_folder: Path) -> None:
         """Keep the run's files while this copy's setup runs.
 
         Raises:
@@ -83,6 +83,7 @@ class ProgramFiles:
             outputs.Outputs(place, self._journal).keep()
         except OSError as error:
             raise cannot_keep(error) from None
+        hiding.mark_start(place, self._journal, channel_folder)
 
     def close(self) -> None:
         """Put back the files of the copies that have ended during their setup. Call this once they are gone."""
