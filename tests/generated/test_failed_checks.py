@@ -150,6 +150,58 @@ def test_a_change_after_the_last_pass_is_no_fault(machines, way):
     assert machines.returns == []
 
 
+# Changes that a pipeline's plan does not know -------------------------------------------------------------------------
+
+
+class Counting(nn.Linear):
+    """From a large input on, it adds to a buffer that all such layers share."""
+
+    def __init__(self, total):
+        super().__init__(6, 6)
+        self.register_buffer("total", total)
+
+    def forward(self, x):
+        if x.abs().max() > 100:
+            self.total += 1
+        return x + super().forward(x.tanh()) * self.total.clone()
+
+
+class Growing(nn.Linear):
+    """At its first large input, it creates a parameter."""
+
+    def __init__(self, _total):
+        super().__init__(6, 6)
+
+    def forward(self, x):
+        if x.abs().max() > 100 and not hasattr(self, "gain"):
+            self.gain = nn.Parameter(torch.full((), 0.5, dtype=x.dtype), requires_grad=False)
+        return x + super().forward(x.tanh()) * getattr(self, "gain", 1.0)
+
+
+def train_with_late_change(prepare, layer):
+    torch.manual_seed(0)
+    total = torch.ones((), dtype=torch.float64)
+    model = nn.Sequential(*({"counting": Counting, "growing": Growing}[layer](total) for _ in range(3))).double()
+    model, optimizer = prepare(model, torch.optim.SGD(model.parameters(), lr=0.01))
+    inputs = torch.randn(STEPS, 8, 6).double()
+    inputs[11, :, 0] = 1000
+    for x in inputs:
+        model(x).tanh().square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return [each.square().sum().item() for name, each in model.named_parameters() if "gain" not in name]
+
+
+def test_stages_that_start_to_write_one_buffer_end_like_one_process(machines):
+    assert_like_one_process(machines, "pipeline", train_with_late_change, layer="counting")
+    (cause,) = machines.returns
+    assert "which several blocks share" in cause
+
+
+def test_a_stage_that_creates_a_parameter_ends_like_one_process(machines):
+    assert_like_one_process(machines, "pipeline", train_with_late_change, layer="growing")
+
+
 # The check of the sum -------------------------------------------------------------------------------------------------
 
 

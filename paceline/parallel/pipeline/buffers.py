@@ -62,7 +62,7 @@ class BufferCopies:
             self._on_late_writes([name for name in first_written if name not in changed], micro_batches)
         plan.has_run = True
         # A layer that all stages hold may come after the last block, where it runs once.
-        own = [name for name in before if name not in changed and len(self._placement.holders(name)) == 1]
+        own = [name for name in before if name not in changed and self._is_in_stage(name)]
         updated = [name for name in own if is_updated(self._writes.buffer(name), before[name])]
         try:
             check_buffers(self._placement, updated, micro_batches)
@@ -73,13 +73,23 @@ class BufferCopies:
 
     def _on_late_writes(self, names: Iterable[str], micro_batches: int) -> None:
         """Nothing has kept these buffers' earlier values, so it is unknown whether the pass has changed them."""
-        for name in names:
-            if len(self._placement.holders(name)) == 1:
-                self._unforeseen.add(name)
-                if micro_batches > 1:
-                    cause = f"a forward pass has begun to write to the buffer {name}, once for each micro-batch"
-                    fix = f"update it in the training loop, or {WHOLE_BATCHES}"
-                    self._channel.mesh.on_wrong_step(cause, fix, Precaution.WHOLE_BATCHES)
+        mesh = self._channel.mesh
+        for name in filter(self._is_in_stage, names):
+            if len(self._placement.holders(name)) > 1:
+                cause = f"a forward pass has begun to write to the buffer {name}, which several blocks share"
+                mesh.on_wrong_step(cause, "update it in the training loop")
+            self._unforeseen.add(name)
+            if micro_batches > 1:
+                cause = f"a forward pass has begun to write to the buffer {name}, once for each micro-batch"
+                fix = f"update it in the training loop, or {WHOLE_BATCHES}"
+                mesh.on_wrong_step(cause, fix, Precaution.WHOLE_BATCHES)
+
+    def _is_in_stage(self, name: str) -> bool:
+        """Return whether a buffer belongs to code that only one stage runs. If blocks share it, all stages hold it."""
+        placement = self._placement
+        if len(placement.holders(name)) == 1:
+            return True
+        return any(unit.rank is not None and name.startswith(f"{unit.name}.") for unit in placement.blocks)
 
     @contextlib.contextmanager
     def backward_task(self) -> Iterator[None]:
