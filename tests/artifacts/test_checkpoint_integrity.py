@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -101,6 +103,22 @@ def test_a_live_folder_is_locked(run: Path, monkeypatch) -> None:
     for folder in (run, copy):  # The copy has a stale lock file, as after a kill.
         with make_or_reopen(Job(), folder) as (_, checkpoint):
             assert checkpoint
+
+
+def test_a_file_system_without_locks_keeps_a_second_run_out_until_the_first_is_silent(tmp_path, monkeypatch) -> None:
+    def refuse(*_):
+        raise OSError(errno.ENOSYS, "no locks")
+
+    monkeypatch.setattr(folder_lock.fcntl, "flock", refuse)
+    monkeypatch.setattr(folder_lock, "WAIT_S", 0)
+    monkeypatch.setattr(folder_lock, "TOUCH_S", 0.02)
+    monkeypatch.setattr(folder_lock, "SILENCE_S", 60)
+    with folder_lock.locked(tmp_path), pytest.raises(JobError, match="in use by process"), folder_lock.locked(tmp_path):
+        pass
+    monkeypatch.setattr(folder_lock, "SILENCE_S", 0.1)
+    (tmp_path / folder_lock.FILE).write_text("process 1 on a host that was lost")
+    with folder_lock.locked(tmp_path):
+        assert str(os.getpid()) in folder_lock.holder(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["../outside", "worker-0/../../outside", "..", "", "worker-x.safetensors", MANIFEST])
