@@ -22,7 +22,7 @@ from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import ResumeError
 from paceline.model.serialization import state_dicts
 from paceline.runtime.launch.threads import launch_threads
-from paceline.train.resume import variable_capture
+from paceline.train.resume import variable_capture, variable_values
 from tests.train.test_resume import numbers
 
 EPOCHS = 4
@@ -96,7 +96,7 @@ def fit(worker: Any) -> None:
 def test_large_variables_are_not_traversed() -> None:
     """Documents as lists of numbers, say: to look at each would take for ever."""
     documents = [[0] * 90_000] * 90_000
-    assert variable_capture.MAX_ELEMENTS < variable_capture._size(documents) < variable_capture.INFINITE
+    assert variable_values.MAX_ELEMENTS < variable_values.size_of(documents) < variable_values.INFINITE
 
 
 def test_variables_are_restored(tmp_path: Path) -> None:
@@ -235,7 +235,7 @@ def test_state_outside_plain_variables_is_restored(fresh_module: Any) -> None:
             helpers.remember(counter())
             helpers.Schedule.position = slotted.count = next(steps) + 7
             meter.total += next(rates)
-            losses += [0.5] * (variable_capture.MAX_ELEMENTS + 1)
+            losses += [0.5] * (variable_values.MAX_ELEMENTS + 1)
             results.append(Result(3, torch.tensor(0.25)))
             late = Patience()
             late(2.0)
@@ -244,7 +244,7 @@ def test_state_outside_plain_variables_is_restored(fresh_module: Any) -> None:
         variables.load_state_dict(saved)
         assert (helpers.calls, helpers.remember(0), counter(), helpers.Schedule.position) == (1, 2, 2, 7)
         assert (slotted.count, next(steps), next(rates), meter.total, meter.handle) == (7, 1, 0.2, 0.3, handle)
-        assert len(losses) == variable_capture.MAX_ELEMENTS + 1
+        assert len(losses) == variable_values.MAX_ELEMENTS + 1
         assert [(each.epoch, each.loss.item()) for each in results] == [(3, 0.25)]
         assert (type(late), late.best, late.owner is slotted) == (Patience, 2.0, True)
         return None
@@ -289,13 +289,13 @@ def test_containers_that_another_thread_changes_can_be_saved(monkeypatch: pytest
 
         return call
 
-    for name in ("_is_buffer", "_fingerprint"):
-        monkeypatch.setattr(variable_capture, name, growing(getattr(variable_capture, name)))
+    for name in ("_is_buffer", "fingerprint"):
+        monkeypatch.setattr(variable_values, name, growing(getattr(variable_values, name)))
     monkeypatch.setattr(state_dicts, "is_storable", growing(state_dicts.is_storable))
 
     for container in shared.values():
         length = len(container)
-        assert variable_capture._summary(container)[1] == length
-        assert variable_capture._fingerprint(container)[0] is type(container)
+        assert variable_values.summary(container)[1] == length
+        assert variable_values.fingerprint(container)[0] is type(container)
     keys = list(shared["dict"])
     assert list(state_dicts.EncodedState(shared["dict"], "shared").tree) == keys

@@ -52,7 +52,8 @@ class LoaderReloads:
         if not is_due or trainer.state.fn != "fit":
             self._setup_data()
             return
-        saved, self._saved = self._saved, None
+        saved = self._saved
+        self._saved = None
         if saved is not None and trainer.current_epoch - saved["epoch"] < trainer.reload_dataloaders_every_n_epochs:
             self._repeat(saved)
             return

@@ -82,7 +82,8 @@ class LoaderBookmarks:
         return inner.skipped, itertools.chain(first, batches)
 
     def _open(self, epoch: int, skip: int) -> tuple[int, Iterator[Any]]:
-        saved, self._saved = self._saved, None
+        saved = self._saved
+        self._saved = None
         self._bookmarks.clear()
         self._generators = []
         with ignoring_errors("finding the loader's generators"):  # attribute access runs another library's code

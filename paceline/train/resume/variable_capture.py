@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import gc
 import itertools
 import operator
 import sys
 import weakref
-import zlib
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import PurePath
-from types import GeneratorType
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -25,10 +20,8 @@ from torch.utils.data import DataLoader, Sampler
 from paceline.errors import ResumeError
 from paceline.log import ignoring_errors
 from paceline.model.serialization.state_dicts import is_storable
-from paceline.model.tensor_bytes import as_bytes, flat
-from paceline.torch_private import version_of, version_or_zero
 from paceline.train.generators import GENERATORS
-from paceline.train.resume import object_registry, sampler_state, script_loops
+from paceline.train.resume import object_registry, sampler_state, script_loops, variable_values
 from paceline.train.resume.attribute_views import View
 from paceline.train.resume.built_objects import Builder, NotBuildableError, describe
 from paceline.train.resume.epoch_history import Record, copy_score, is_score
@@ -36,20 +29,19 @@ from paceline.train.resume.library_numbers import LibraryNumbers
 from paceline.train.resume.library_objects import SIMPLE, LibraryObjects
 from paceline.train.resume.lost_values import Lost
 from paceline.train.resume.nested_scopes import Items, NestedScopes, variables
-from paceline.train.resume.script_frames import ScriptCode, Values, is_read, package_of
-
-LISTS = {list, tuple, set, deque}
-DICTS = {dict, OrderedDict, Counter}
-
-MAX_ELEMENTS = 100_000
-"""A larger variable is not compared item by item. A kilobyte of a tensor counts as one element."""
-
-INFINITE = float("inf")
-HASHED_ELEMENTS = 10_000
-
-NUMBERS = {bool, int, float}
-ITERATORS = {type(iter([])), type(iter(())), type(iter(range(0)))}
-COUNTING = {type(iter(range(0))), itertools.count}
+from paceline.train.resume.script_frames import ScriptCode, Values
+from paceline.train.resume.variable_values import (
+    DICTS,
+    INFINITE,
+    ITERATORS,
+    MAX_ELEMENTS,
+    NUMBERS,
+    fingerprint,
+    in_place,
+    is_trainable,
+    size_of,
+    unwrap,
+)
 
 MAX_COUNT = 10**9
 """A larger integer is a time or a hash, and no counter."""
@@ -86,7 +78,7 @@ class ScriptVariables:
         """Further scopes, for the script's objects that only a training library holds."""
         self._code = ScriptCode()
         self.libraries = LibraryObjects(self._code, model, self._is_prepared)
-        self._nested = NestedScopes(self._code, lambda thing: _size(_unwrap(thing)) < INFINITE, self.libraries)
+        self._nested = NestedScopes(self._code, lambda thing: size_of(unwrap(thing)) < INFINITE, self.libraries)
         self._trained = {id(parameter) for parameter in model.parameters()}
         self._weights = weakref.WeakValueDictionary(model.named_parameters())
         self._of_loader = {id(generator) for generator in _generators(loader)}
@@ -129,7 +121,7 @@ class ScriptVariables:
                 for name, thing in variables(values):
                     if self.libraries.stateful(thing) is not None:
                         self._homes.setdefault(id(thing), (scope, name))
-                self._initial[scope] = {name: _fingerprint(state) for _, name, state in self._states(values)}
+                self._initial[scope] = {name: fingerprint(state) for _, name, state in self._states(values)}
             for name, thing in variables(values):
                 if self._has_only_numbers(thing):
                     self._library_numbers.observe(scope, name, thing)
@@ -167,7 +159,7 @@ class ScriptVariables:
         first = self._initial.get(scope, {})
         for kind, name, state in self._states(values):
             is_due = kind in ("drawn", "lost") or (kind == "plain" and (scope, name) in self._always_saved)
-            if not is_due and name in first and first[name] == _fingerprint(state):
+            if not is_due and name in first and first[name] == fingerprint(state):
                 continue
             if kind == "held" and self._is_alias(scopes, scope, name):
                 continue
@@ -184,7 +176,7 @@ class ScriptVariables:
         if isinstance(thing, Iterator) and type(thing) is not itertools.count:
             yield "lost", name, True
             return
-        if MAX_ELEMENTS < _size(_unwrap(thing)) < INFINITE:
+        if MAX_ELEMENTS < size_of(unwrap(thing)) < INFINITE:
             if scope in self._nested.datasets:  # It is a cache of examples.
                 return
             if name not in self._initial.get(scope, {}):  # It is probably a temporary, such as a batch's logits.
@@ -226,7 +218,7 @@ class ScriptVariables:
         wanted = sorted({scope for by_scope in saved.values() for scope in by_scope})
         for scope, values in self._scopes(wanted).items():  # undo the changes of replayed epochs
             for name, (kind, value, *_) in self._initial.get(scope, {}).items():
-                if kind in SIMPLE and name in values and _size(values[name]) < INFINITE:
+                if kind in SIMPLE and name in values and size_of(values[name]) < INFINITE:
                     values[name] = value
         self._code.write_back()
         self._build(saved.get("built", {}), wanted)
@@ -259,7 +251,7 @@ class ScriptVariables:
     def _load(self, scope: str, values: Values, saved: Mapping[str, Values]) -> None:
         for name, value in saved["plain"].items():
             is_sampled = any(values.get(name) is each for each in self._sampled)
-            values[name] = (sampler_state.overwrite if is_sampled else _in_place)(values.get(name), value)
+            values[name] = (sampler_state.overwrite if is_sampled else in_place)(values.get(name), value)
         lost = list(saved["lost"])
         # A tensor that the loop creates is put back, unless the loop also has to create an optimizer or module for it.
         are_only_tensors = all(isinstance(s, Tensor) or values.get(n) is not None for n, s in saved["held"].items())
@@ -267,14 +259,14 @@ class ScriptVariables:
             if (stateful := self.libraries.stateful(values.get(name))) is not None:
                 stateful.load_state_dict(state)
                 continue
-            if _restore(values.get(name), state):
+            if variable_values.restore(values.get(name), state):
                 continue
             if name in saved["held"] and are_only_tensors and not isinstance(values, Items):
                 values[name] = state.requires_grad_()
             elif not isinstance(state, dict) or state:  # A loss function, for one, has no state.
                 lost.append(name)
         for name, remaining in saved["remaining"].items():
-            if not _advance(values.get(name), remaining):
+            if not variable_values.advance(values.get(name), remaining):
                 lost.append(name)
         for name, numbers in saved["numbers"].items():
             if self._has_only_numbers(values.get(name)):
@@ -296,7 +288,7 @@ class ScriptVariables:
         """Restore the result of `copy_generators`."""
         for values, saved in zip(self._code.generator_scopes(), copies, strict=False):
             for name, value in saved.items():
-                values[name] = _in_place(values.get(name), value)
+                values[name] = in_place(values.get(name), value)
         self._code.write_back()
 
     def numbers(self) -> dict[str, Values]:
@@ -320,11 +312,11 @@ class ScriptVariables:
         found: Record = {}
         for scope, values in self._score_scopes().items():
             first = self._initial.get(scope, {})
-            first = first | {name: _fingerprint(value) for name, value in self.first_scores.get(scope, {}).items()}
+            first = first | {name: fingerprint(value) for name, value in self.first_scores.get(scope, {}).items()}
             for name, value in variables(values):
                 if not is_score(value):
                     continue
-                if (scope, name) in self._always_saved or first.get(name) != _fingerprint(value):
+                if (scope, name) in self._always_saved or first.get(name) != fingerprint(value):
                     found.setdefault(scope, {})[name] = copy_score(value)
                     self._save_always(scope, name)
         return found
@@ -337,7 +329,7 @@ class ScriptVariables:
                     values[name] = value
             for name, value in record.get(scope, {}).items():
                 if values.get(name) is None or is_score(values[name]):
-                    values[name] = _in_place(values.get(name), copy_score(value))
+                    values[name] = in_place(values.get(name), copy_score(value))
                 self._save_always(scope, name)
         self._code.write_back()
 
@@ -362,16 +354,16 @@ class ScriptVariables:
             elif (state := self._library_state(thing)) is not None:
                 yield "held", name, state
             elif isinstance(thing, nn.Module | Optimizer):
-                if not self._is_prepared(thing) and _size(state := thing.state_dict()) < INFINITE:
+                if not self._is_prepared(thing) and size_of(state := thing.state_dict()) < INFINITE:
                     yield "held", name, state
-            elif _is_trainable(thing):
+            elif is_trainable(thing):
                 if id(thing) not in self._trained:
                     yield "held", name, thing
-            elif _size(plain := _unwrap(thing), counts_bytes=not self._may_be_large(thing)) <= MAX_ELEMENTS:
+            elif size_of(plain := unwrap(thing), counts_bytes=not self._may_be_large(thing)) <= MAX_ELEMENTS:
                 yield "other" if isinstance(values, Items) else "plain", name, plain
             elif self._nested.is_own(thing) or (isinstance(thing, tuple) and type(thing).__module__ in self._code):
                 yield "other", name, [id(thing)]
-            elif (summary := _summary(thing)) is not None:
+            elif (summary := variable_values.summary(thing)) is not None:
                 yield "other", name, [summary]
 
     def _may_be_large(self, thing: Any) -> bool:
@@ -390,7 +382,7 @@ class ScriptVariables:
         """Return the `state_dict` of a library's object, if it has one that a checkpoint can store."""
         if (stateful := self.libraries.stateful(thing)) is not None:
             with ignoring_errors("reading an object's state_dict()"):
-                if _size(state := stateful.state_dict(), counts_bytes=False) <= MAX_ELEMENTS:
+                if size_of(state := stateful.state_dict(), counts_bytes=False) <= MAX_ELEMENTS:
                     return state
         return None
 
@@ -409,7 +401,11 @@ def register_missed_schedulers(optimizers: Iterable[Optimizer]) -> None:
 
 def _register_objects(values: Values) -> None:
     for value in list(values.values()):
-        for each in _elements(value) if type(value) in (list, tuple, dict) and len(value) <= MAX_ELEMENTS else [value]:
+        for each in (
+            variable_values.elements(value)
+            if type(value) in (list, tuple, dict) and len(value) <= MAX_ELEMENTS
+            else [value]
+        ):
             if issubclass(type(each), object_registry.KINDS):
                 object_registry.register(each)
 
@@ -451,137 +447,3 @@ def _generators(loader: Any) -> Iterator[torch.Generator]:
         if isinstance(thing, torch.Generator):
             yield thing
         yield from _generators(thing)
-
-
-# One value ------------------------------------------------------------------------------------------------------------
-
-
-def _is_trainable(thing: Any) -> bool:
-    return isinstance(thing, Tensor) and thing.requires_grad and thing.is_leaf
-
-
-def _unwrap(thing: Any) -> Any:
-    return dict(thing) if type(thing) is defaultdict else thing
-
-
-def _summary(thing: Any) -> Any:
-    """Return plain data that usually changes with a large value or an iterator, or None if it has no known state."""
-    kind = type(thing)
-    if kind in LISTS | DICTS or kind is defaultdict:
-        items = _first_items(thing)
-        return id(thing), len(thing), [version_of(item) if _is_buffer(item) else _identity(item) for item in items]
-    if issubclass(kind, Tensor):
-        return (id(thing), version_of(thing)) if _is_buffer(thing) else None
-    if kind is np.ndarray:
-        return zlib.crc32(thing.flat[:: thing.size // HASHED_ELEMENTS + 1].tobytes())
-    if kind is itertools.count or issubclass(kind, PurePath):
-        return repr(thing)
-    if kind in ITERATORS:
-        return operator.length_hint(thing)
-    return _iterator_position(thing)
-
-
-def _identity(item: Any) -> int:
-    """A long list of data keeps its summary when it is shuffled, which a replay repeats."""
-    return 0 if type(item) in SIMPLE | LISTS | DICTS else id(item)
-
-
-def _iterator_position(thing: Any) -> Any:
-    """Return how far an iterator has come, or None if it is none, has no position, or reads the training loader."""
-    kind = type(thing)
-    if kind is itertools.cycle:
-        parts = gc.get_referents(thing)
-        is_running = any(type(part) is GeneratorType and part.gi_running for part in parts)
-        return None if is_running else [len(part) for part in parts if type(part) is list]
-    if package_of(str(kind.__module__)) == "torch" and issubclass(kind, Iterator):
-        return [value for value in vars(thing).values() if type(value) is int]  # One of them counts its batches.
-    if kind is not GeneratorType or thing.gi_running or thing.gi_frame is None:
-        return None
-    # A generator that reads no counter and no other iterator, as one of random batches, can simply start again.
-    frame = thing.gi_frame
-    numbers = [
-        value for name, value in frame.f_locals.items() if type(value) in NUMBERS and is_read(frame.f_code, name)
-    ]
-    inner = [each for each in gc.get_referents(thing) if isinstance(each, Iterator) and type(each) not in COUNTING]
-    positions = [found for each in inner if (found := _summary(each)) is not None]
-    return [*numbers, *positions] or None
-
-
-def _first_items(container: Any) -> list[Any]:
-    items = container.values() if isinstance(container, dict) else container
-    return list(itertools.islice(items, 100))
-
-
-def _is_buffer(thing: Any) -> bool:
-    return type(thing) is Tensor and not thing.requires_grad and not thing.is_inference()
-
-
-def _elements(thing: Any) -> list[Any]:
-    """Return a copy, because a loop over the container itself would raise if a thread of the script changed it."""
-    return [*thing.keys(), *thing.values()] if type(thing) in DICTS else list(thing)
-
-
-def _size(thing: Any, counts_bytes: bool = True) -> float:
-    """Count elements until MAX_ELEMENTS is exceeded. Return infinity for anything but plain data."""
-    size, rest = 0.0, [thing]
-    while rest and size <= MAX_ELEMENTS:
-        part = rest.pop()
-        if type(part) in LISTS | DICTS:
-            size += len(part)
-            if size <= MAX_ELEMENTS:
-                rest.extend(inner for inner in _elements(part) if type(inner) not in SIMPLE)
-        elif isinstance(part, Tensor) and hasattr(part, "to_local"):  # a view of a split model, which is saved itself
-            return INFINITE
-        elif isinstance(part, Tensor | np.ndarray | np.generic) and is_storable(part) and not _is_trainable(part):
-            size += part.nbytes / 1000 if counts_bytes else 0
-        elif type(part) not in SIMPLE:
-            return INFINITE
-    return size
-
-
-def _fingerprint(thing: Any) -> tuple[Any, ...]:
-    """Return a value that changes when the content does."""
-    kind = type(thing)
-    if kind in LISTS | DICTS:
-        return kind, tuple(part if type(part) in SIMPLE else _fingerprint(part) for part in _elements(thing))
-    if isinstance(thing, Tensor):  # the checksum catches writes through `.data`
-        version = version_or_zero(thing)
-        return kind, version, zlib.crc32(as_bytes(flat(thing)[:HASHED_ELEMENTS])), thing.shape, thing.dtype
-    if isinstance(thing, np.ndarray):
-        return kind, zlib.crc32(np.ascontiguousarray(thing).data), thing.shape
-    return kind, thing
-
-
-def _in_place(now: Any, value: Any) -> Any:
-    """Return the restored value. Lists and dicts are updated in place, because they may have other references."""
-    if now is value:
-        return now
-    if isinstance(now, dict) and isinstance(value, dict):
-        now.clear()
-        now.update(value)
-        return now
-    if isinstance(now, list) and isinstance(value, list):
-        now[:] = value
-        return now
-    return value.to(now.device) if isinstance(now, Tensor) and isinstance(value, Tensor) else value
-
-
-def _advance(iterator: Any, remaining: int) -> bool:
-    """Take items from an iterator over a list or a range until so many remain, and return whether that is possible."""
-    surplus = operator.length_hint(iterator) - remaining if type(iterator) in ITERATORS else -1
-    if surplus > 0:
-        deque(itertools.islice(iterator, surplus), maxlen=0)
-    return surplus >= 0
-
-
-def _restore(thing: Any, state: Any) -> bool:
-    """Load `state` into an object, and return whether its type allows that."""
-    if type(thing) in GENERATORS:
-        GENERATORS[type(thing)][1](thing, state)
-    elif isinstance(thing, nn.Module | Optimizer):
-        thing.load_state_dict(state)
-    elif _is_trainable(thing):
-        thing.data.copy_(state)
-    else:
-        return False
-    return True
