@@ -119,7 +119,7 @@ class Stepper:
         context = self._context
         self.checks.check_unused_settings(self.is_in_accumulate)
         context.check_position_known()  # Checkpoints must be able to record where the script's loop stands.
-        context.state.check_pruning()
+        context.state.components.pruned_weights.check()
         context.loops.on_step(is_complete=self.is_last_micro_batch)
         if self._last_step_version is None:
             self._last_step_version = context.exchange.version

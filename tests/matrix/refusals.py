@@ -171,14 +171,6 @@ REFUSALS = [
         warns=True,
     ),
     Refusal(
-        "PruneBeforeSteps",
-        "resume split_resume machines_resume automatic_resume trainer_resume",
-        None,
-        "changed in the first step after resuming",
-        "Pass `importance_scores=layer.weight_orig`.",
-        warns=True,
-    ),
-    Refusal(
         "KeepGradients",
         "resume split_resume machines_resume automatic_resume",
         ResumeError,

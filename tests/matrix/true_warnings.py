@@ -48,12 +48,6 @@ TRUE_WARNINGS = [
         "A replayed epoch would save the checkpoint's weights under its own name.",
     ),
     TrueWarning(
-        "PruneByCurrentWeights",
-        "resume split_resume machines_resume automatic_resume",
-        "changed in the first step after resuming",
-        "Only the script knows that it has passed its own scores.",
-    ),
-    TrueWarning(
         "AddParameterGroup",
         "trainer_resume",
         "training phase",

@@ -23,6 +23,7 @@ from paceline.artifacts.trackers import forwarder, process
 from paceline.artifacts.trackers.points import PointReader
 from paceline.errors import JobError, TrainError
 from paceline.runtime.launch.threads import launch_threads
+from paceline.train.resume.muted_output import muted
 
 Series = dict[str, list[tuple[int, float]]]
 
@@ -127,6 +128,22 @@ def test_tensorboard_drops_what_a_restart_undoes_and_keeps_other_series(tmp_path
     sender.end("ok")
     done.result(WAIT_S)
     assert read_tensorboard(tmp_path) == {"x/worker-0": [(1, 1), (2, 1)], "x/worker-1": [(5, 0), (6, 0)]}
+
+
+def test_a_replayed_epoch_sends_nothing_to_the_scripts_own_trackers(tmp_path: Path) -> None:
+    import mlflow
+    from torch.utils.tensorboard import SummaryWriter
+
+    def log(step: int) -> None:
+        writer.add_scalar("loss", 1.0, step)
+        mlflow.log_metric("loss", 1.0, step)
+
+    with SummaryWriter(tmp_path / "tensorboard") as writer, mlflow.start_run() as run:
+        with muted():
+            log(0)
+        log(1)
+    assert read_tensorboard(tmp_path) == {"loss": [(1, 1.0)]}
+    assert [each.step for each in mlflow.MlflowClient().get_metric_history(run.info.run_id, "loss")] == [1]
 
 
 def test_a_failed_run_is_marked() -> None:

@@ -130,6 +130,33 @@ def test_another_learning_rate_holds_and_its_schedule_resumes(
     assert "lr = 0.2 now, but the run started with 0.1" in capsys.readouterr().err
 
 
+def on_plateau(worker: Any, epochs: int, factor: float, decay: float = 1.0, folder: Path | None = None) -> float:
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(torch.ones(4, 1), batch_size=2))
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=factor, patience=2)
+    other = torch.optim.lr_scheduler.ExponentialLR(optimizer, decay)
+    for _ in worker.epochs(epochs):
+        for x in loader:
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        plateau.step(1.0)
+        other.step()
+    if folder is not None:
+        wait_for(lambda: numbers(folder))
+    return optimizer.param_groups[0]["lr"]
+
+
+def test_a_plateau_schedule_keeps_its_position_under_new_settings(tmp_path: Path) -> None:
+    rates: list[float] = []
+    folder = begun(tmp_path, lambda worker: on_plateau(worker, 3, 0.5, folder=tmp_path / "run"))
+    with pytest.raises(ResumeError, match=r"ExponentialLR.* has new settings"):
+        launch_threads(lambda worker: on_plateau(worker, 4, 0.5, decay=0.9), resume=folder, workers=1)
+    launch_threads(lambda worker: rates.append(on_plateau(worker, 4, 0.25)), resume=folder, workers=1)
+    assert rates == [0.25]
+
+
 def test_incompatible_resumes_raise(tmp_path: Path) -> None:
     folder = begun(tmp_path, lambda worker: plain(worker, folder=tmp_path / "run"))
     with pytest.raises(ResumeError, match="ended before it reached epoch"):

@@ -21,6 +21,7 @@ from paceline.train.resume import object_registry
 from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters
 from paceline.train.resume.layer_attributes import LayerAttributes
+from paceline.train.resume.pruned_weights import PrunedWeights
 from paceline.train.resume.schedules import Schedules
 from paceline.train.resume.variable_capture import ScriptVariables
 
@@ -79,6 +80,7 @@ class Components:
         schedules: Follows the definitions of the learning rate schedulers.
         variables: The script's local and global variables.
         layer_attributes: The plain attributes of the model's modules, such as a dropout rate.
+        pruned_weights: The masked weights that pruned layers have cached.
     """
 
     def __init__(self) -> None:
@@ -89,6 +91,7 @@ class Components:
         self.schedules: Schedules
         self.variables: ScriptVariables
         self.layer_attributes: LayerAttributes
+        self.pruned_weights: PrunedWeights
         self._kept: dict[str, Stateful] = {}
         self._kept_originals: list[Any] = []
         """What the script has passed to `keep`. `variables` shares this list, so that it does not warn about them."""
@@ -117,6 +120,7 @@ class Components:
         self.variables = ScriptVariables(model, loader)
         self.variables.kept = self._kept_originals
         self.layer_attributes = LayerAttributes(model)
+        self.pruned_weights = PrunedWeights(model)
 
     def begin_phase(self) -> None:
         """Forget the data of the training phase that has ended."""
@@ -152,13 +156,14 @@ class Components:
             **self._settings,
             "variables": self.variables,
             "layer attributes": self.layer_attributes,
+            "pruned weights": self.pruned_weights,
             "files": self.files,
             "random": RngState(),
         }
 
     def of_report(self) -> dict[str, Any]:
         """Return the components that one worker can take from another."""
-        private = {"data", "files", "variables", "random", *self._exchange.stateful()}
+        private = {"data", "files", "variables", "pruned weights", "random", *self._exchange.stateful()}
         common = {name: thing for name, thing in self.of_checkpoint().items() if name not in private}
         return common | {"numbers": LoopNumbers(self.variables)}
 

@@ -15,14 +15,17 @@ from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from paceline.errors import ResumeError
 from paceline.log import ignoring_errors, notice
 from paceline.train.resume import object_registry
 from paceline.train.scheduler_pace import pace
 
 NOT_DEFINING = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "base_lrs"}
 """A scheduler's position, and the base rates, which `Hyperparameters` rescales."""
+
+PLATEAU_POSITION = NOT_DEFINING | {"best", "num_bad_epochs", "cooldown_counter"}
 
 SCHEDULED = ("lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum")
 """The keys that schedulers set up in param groups."""
@@ -89,8 +92,9 @@ class Schedules:
                 _restart(optimizer, start, targets)
                 for name in sorted(changed & targets.keys()):
                     notice(f"{name} has new settings, and continues at step {targets[name]} of the new schedule")
-            elif changed:
-                notice(f"{min(changed)} has new settings, but keeps the saved ones: the schedule depends on metrics")
+            else:
+                for name in sorted(changed & schedulers.keys()):
+                    _take_new_settings(name, schedulers[name], start.states[name])
 
     def finish_epoch(self, epoch: int) -> None:
         """Advance the schedulers past an epoch whose closing code no worker has completed."""
@@ -116,6 +120,18 @@ def _restart(optimizer: Optimizer, start: Start, targets: Mapping[str, int]) -> 
             scheduler.load_state_dict(_copied(start.states[name]))
             for _ in range(targets[name] - _step_count(scheduler)):
                 scheduler.step()
+
+
+def _take_new_settings(name: str, scheduler: Any, initial: Mapping[str, Any]) -> None:
+    """Redefine a scheduler in a schedule that depends on metrics, and so cannot be stepped again.
+
+    Raises:
+        ResumeError: Its settings cannot be told from its position.
+    """
+    if not isinstance(scheduler, ReduceLROnPlateau):
+        what = f"{name} has new settings, but its position cannot be computed, because the schedule depends on metrics"
+        raise ResumeError(what, "resume with the settings that the run was saved with")
+    vars(scheduler).update({key: _copied(value) for key, value in initial.items() if key not in PLATEAU_POSITION})
 
 
 def _outermost(optimizer: Optimizer) -> dict[str, Any]:

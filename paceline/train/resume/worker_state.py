@@ -28,7 +28,6 @@ from paceline.train.resume.checkpointer import Checkpointer
 from paceline.train.resume.components import Components, Stateful
 from paceline.train.resume.epoch_scores import EpochScores
 from paceline.train.resume.progress_reports import ProgressReports
-from paceline.train.resume.pruned_weights import PrunedWeights
 from paceline.train.resume.replay import Replay
 from paceline.train.scheduler_pace import pace
 
@@ -77,11 +76,8 @@ class WorkerState:
         self.reports: ProgressReports
         self._client = client
         self._exchange: Exchange
-        self._model: torch.nn.Module
         self._optimizers: Sequence[torch.optim.Optimizer] = ()
         self._is_split = False
-        self._pruned: PrunedWeights | None = None
-        """Watches the masks of `torch.nn.utils.prune`, from `restore` until the next step."""
 
     def attach(
         self,
@@ -94,7 +90,6 @@ class WorkerState:
     ) -> None:
         """Register the prepared objects and the step counters, before the worker joins training."""
         self._exchange = exchange
-        self._model = model
         self._optimizers = optimizers
         self._is_split = job.parallel.ranks > 1
         self.replay.attach(exchange, model)
@@ -174,15 +169,7 @@ class WorkerState:
         else:
             self.replay.restore_checkpoint()
         self.on_training()
-        # A pruned layer caches its masked `weight`, which still has the initial values. A split worker does not
-        # refresh it, because it would have to gather every layer.
-        self._pruned = PrunedWeights(self._model, refresh=not self._is_split)
-
-    def check_pruning(self) -> None:
-        """Warn if the script has pruned between entering the run and its first step. Call this at each step."""
-        if self._pruned is not None:
-            self._pruned.check()
-            self._pruned = None
+        self.components.pruned_weights.derive_unless_loaded(refresh=not self._is_split)
 
     # When to report progress ------------------------------------------------------------------------------------------
 
