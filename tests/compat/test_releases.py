@@ -75,43 +75,55 @@ def key_paths(value, prefix=""):
     return key_paths(value[0], prefix) if isinstance(value, list) and value else set()
 
 
+@pytest.fixture
+def resume(capfd):
+    """The recording scripts have been edited since, which a resume must accept. Their data must count as the same."""
+
+    def run(train, folder):
+        resumed = paceline.launch(train, resume=folder, accept_changes=True)
+        assert "data has changed" not in capfd.readouterr().err
+        return resumed
+
+    return run
+
+
 @pytest.mark.parametrize("release", ["79ad4ec", "5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f"])
 @pytest.mark.parametrize("name", record.RESUMED)
-def test_a_checkpoint_resumes(name, release, tmp_path):
+def test_a_checkpoint_resumes(name, release, tmp_path, resume):
     runs = record.unpack(release, "runs", tmp_path)
-    run = paceline.launch(record.train, resume=runs / name, accept_changes=True)
+    run = resume(record.train, runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
 @each_with_features
 @pytest.mark.parametrize("name", record_features.SPLIT)
-def test_a_split_models_checkpoint_resumes(name, release, tmp_path):
+def test_a_split_models_checkpoint_resumes(name, release, tmp_path, resume):
     runs = record.unpack(release, "features", tmp_path)
-    run = paceline.launch(record_features.train, resume=runs / name, accept_changes=True)
+    run = resume(record_features.train, runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
 @pytest.mark.parametrize("release", ["1477fc8f", "ccc97dfb", "de17ab3f"])
-def test_a_checkpoint_with_stage_files_resumes(release, tmp_path):
+def test_a_checkpoint_with_stage_files_resumes(release, tmp_path, resume):
     runs = record.unpack(release, "features", tmp_path)
     (manifest,) = runs.glob("machines/cuts/*/manifest.json")
     assert json.loads(manifest.read_text())["format"] == 4
-    run = paceline.launch(record_features.train, resume=runs / "machines", accept_changes=True)
+    run = resume(record_features.train, runs / "machines")
     torch.testing.assert_close(run.weights(), load_file(runs / "machines.safetensors"))
 
 
 @each_with_machines
 @pytest.mark.parametrize("name", record_machines.LOOPS)
-def test_a_checkpoint_of_machines_that_share_their_steps_resumes(name, release, tmp_path):
+def test_a_checkpoint_of_machines_that_share_their_steps_resumes(name, release, tmp_path, resume):
     runs = record.unpack(release, "machines", tmp_path)
-    run = paceline.launch(record_machines.train, resume=runs / name, accept_changes=True)
+    run = resume(record_machines.train, runs / name)
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
 @each_with_hosts
-def test_a_compressed_sum_resumes_with_its_error_feedback(release, tmp_path):
+def test_a_compressed_sum_resumes_with_its_error_feedback(release, tmp_path, resume):
     runs = record.unpack(release, "hosts", tmp_path)
-    run = paceline.launch(record_hosts.train, resume=runs / "compressed", accept_changes=True)
+    run = resume(record_hosts.train, runs / "compressed")
     torch.testing.assert_close(run.weights(), load_file(runs / "compressed.safetensors"))
 
 
