@@ -156,14 +156,14 @@ def test_a_joiner_reports_its_ctrl_c_although_the_script_catches_it(folder):
 
 
 @pytest.mark.parametrize("epochs", ["range", "worker.epochs"])
-def test_a_resumed_loop_skips_completed_epochs_or_warns_of_their_metrics(folder, epochs):
+def test_a_resumed_loop_prints_nothing_for_its_completed_epochs(folder, epochs):
     setup, _, steps = LOOP.partition("for batch in loader:")
     epoch = f"for batch in loader:{steps}print('evaluated epoch', epoch)"
     (folder / "loop.py").write_text(f"{setup}for epoch in {epochs}(2):\n{textwrap.indent(epoch, '    ')}")
-    assert "ignore its metrics" not in execute(folder, f"{PIPELINE} --save-every 80 -- loop.py")
+    assert "evaluated epoch 0" in execute(folder, f"{PIPELINE} --save-every 80 -- loop.py")
     output = execute(folder, "paceline run --resume runs/r")
     assert "evaluated epoch 1" in output
-    assert ("evaluated epoch 0" in output) == ("ignore its metrics" in output) == (epochs == "range")
+    assert "evaluated epoch 0" not in output
 
 
 def is_alive(process):

@@ -60,7 +60,7 @@ def test_a_run_resumes_under_other_splits(tmp_path: Path) -> None:
         with pytest.raises(Suspended):
             scripts.launch(train, tmp_path, split, save_every=100, resume=resume, args={"suspend": version})
         resume = next(tmp_path.glob("*/cuts")).parent
-    run = scripts.launch(train, tmp_path, "tensor=2", resume=resume, args={"first": 13})
+    run = scripts.launch(train, tmp_path, "tensor=2", resume=resume, args={"first": 13, "suspend": -1})
     scripts.assert_weights(run.weights(), scripts.one_process()[0])
     assert [rank["steps"] for rank in scripts.records(tmp_path)] == [20, 20]
 

@@ -77,7 +77,8 @@ def test_averages_resume_under_other_splits(tmp_path):
         with pytest.raises(Suspended):
             scripts.launch(train, tmp_path, split, save_every=100, resume=resume, args={"suspend": version})
         resume = next(tmp_path.glob("*/cuts")).parent
-    assert_like_one_process(scripts.launch(train, tmp_path, "tensor=2", resume=resume), tmp_path)
+    run = scripts.launch(train, tmp_path, "tensor=2", resume=resume, args={"suspend": -1})
+    assert_like_one_process(run, tmp_path)
 
 
 def test_applying_an_average_is_no_edit_for_the_servers(tmp_path):

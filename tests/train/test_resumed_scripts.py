@@ -161,8 +161,10 @@ def test_incompatible_resumes_raise(tmp_path: Path) -> None:
     folder = begun(tmp_path, lambda worker: plain(worker, folder=tmp_path / "run"))
     with pytest.raises(ResumeError, match="ended before it reached epoch"):
         launch_threads(lambda worker: plain(worker, epochs=0), resume=folder, workers=1)
-    with pytest.raises(DataError, match=r"another order of 18 examples in epoch . than before the run was resumed"):
+    with pytest.raises(DataError, match="it has 18 items, not 16"):
         launch_threads(lambda worker: plain(worker, data=18), resume=folder, workers=1)
+    with pytest.raises(DataError, match=r"another order of 18 examples in epoch . than before the run was resumed"):
+        launch_threads(lambda worker: plain(worker, data=18), resume=folder, workers=1, accept_changes=True)
 
     def other(worker: Any) -> None:
         model = nn.Linear(2, 1)

@@ -231,15 +231,17 @@ def fail_and_return(worker):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
     model, optimizer, loader = worker.prepare(model, optimizer, DataLoader(range(len(data)), 4))
     is_replacement = worker.rank == 1 and (folder / "died").exists()
-    for step, indices in enumerate(loader):
-        if worker.rank == 1 and step == 2 and not is_replacement:
+    own_batches = []  # The replacement would continue a number, or the index of `enumerate`.
+    for indices in loader:
+        own_batches.append(indices)
+        if worker.rank == 1 and len(own_batches) == 3 and not is_replacement:
             (folder / "died").touch()
             os.kill(os.getpid(), signal.SIGKILL)
         (folder / f"batch-{worker.version}-{worker.rank}").write_text(json.dumps(indices.tolist()))
         loss = loss_of(model, data[indices])
         time.sleep(0.1)  # The replacement then arrives in the middle of a pass.
         loss.backward()
-        if is_replacement and step == 2:
+        if is_replacement and len(own_batches) == 3:
             worker.stop()
         optimizer.step()
         optimizer.zero_grad()
