@@ -138,6 +138,33 @@ def test_a_late_difference_in_the_model_returns_to_the_last_agreement():
     assert finding.last_right_step <= 5 <= step
 
 
+@pytest.mark.parametrize("way", ["turns", "shares"])
+@pytest.mark.parametrize("source", ["attribute", "file"])
+def test_a_setting_that_matters_only_between_two_scheduled_comparisons_is_found(way, source, tmp_path):
+    def run(mesh):
+        os.chdir(tmp_path)
+        os.mkdir(str(mesh.rank))
+        os.chdir(str(mesh.rank))
+        if mesh.is_leader and source == "file":
+            open("late-scale.json", "w").close()
+        late_scale = 2.0 if os.path.exists("late-scale.json") else 1.0
+
+        def build():
+            model = Net()
+            model.late_scale = 1.0 + mesh.rank * (source == "attribute")
+            return model
+
+        def loss_of(model, x, y, step):
+            model.blocks[0].scale = late_scale * model.late_scale if step == 5 else 1.0
+            return cross_entropy(model, x, y, step)
+
+        return train(mesh, way, build, loss_of)
+
+    finding, step = finding_of(run)
+    assert (step, finding.last_right_step) == (5, 4)
+    assert "late_scale is" in finding.cause
+
+
 LOSSES = {
     "smoothing": lambda logits, y, other: functional.cross_entropy(logits, y, label_smoothing=0.1 + 0.01 * other),
     "temperature": lambda logits, y, other: functional.cross_entropy(logits / (1 + 0.01 * other), y),

@@ -78,7 +78,7 @@ def test_a_program_that_refuses_an_existing_output_folder_survives_a_kill(tmp_pa
     plain = {path.name: path.read_text() for path in (tmp_path / "out").iterdir()}
     (tmp_path / "out").rename(tmp_path / "plain")
     (tmp_path / "crash").touch()
-    assert "with those hidden" in execute(tmp_path, "paceline run --machines 2 --save-every 5 -- train.py")
+    assert "with that hidden" in execute(tmp_path, "paceline run --machines 2 --save-every 5 -- train.py")
     assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == plain
 
 

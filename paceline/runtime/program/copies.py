@@ -198,7 +198,9 @@ class Copies:
             return
         is_wanted = may_start and not self._signal
         if is_wanted and copy.has_ended_unexplained and hiding.hide_after_failure(copy.channel.folder):
-            logger.warning("the program has failed beside its run's files; starting it again with those hidden")
+            logger.warning(
+                "the program has failed, perhaps because its output exists; starting it again with that hidden"
+            )
             self._start_again(index)
             return
         commands = self._decisions.on_exit(index, code, time.monotonic())

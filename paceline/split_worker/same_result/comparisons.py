@@ -27,6 +27,8 @@ FIX = "give every machine the same files, variables and library versions, and se
 
 UNKNOWN_CAUSE = "The cause may be an unseeded random generator, a stale cache, or a file or variable that differs"
 
+EVERY_STEP = "The machines therefore compare a trial pass in every step, which is slower"
+
 SUSPICIONS = 3
 SUSPICION_STEPS = 20
 """On unlike hardware, rounding can tip a choice such as the hardest negative in a rare step. Losses there count as
@@ -57,16 +59,21 @@ class SameResult:
         self._passes.is_in_loop = is_in_loop
         shared.pass_check = self._passes
         shared.loss_record.is_on = True
-        if self._job.command:  # The author of an unmodified program has never heard of our rules for its branches.
-            self._passes.on_first_step = functools.partial(self._expect_divergence, shared)
+        self._passes.on_first_step = functools.partial(self._look_for_causes, shared)
 
-    def _expect_divergence(self, shared: SharedModel) -> None:
-        """Find the likely causes now, because diverged machines cannot ask each other.
-
-        Any sooner, the files that this reads would count as those of the program's setup.
-        """
-        causes = likely_causes.explain(self._mesh, self._job, None)
-        self._mesh.on_divergence = functools.partial(self._on_divergence, shared, max(causes, key=len))
+    def _look_for_causes(self, shared: SharedModel) -> None:
+        """Find out how the machines differ. Any sooner, the files that this reads would count as the setup's."""
+        assert self._passes is not None
+        explanations = likely_causes.explain(self._mesh, self._job, self._model)
+        suspicious = [each.sentence for each in explanations if each.is_suspicious]
+        if suspicious and self._job.on_mismatch != "warn":
+            self._passes.compares_every_step = True
+            if self._mesh.is_leader:
+                notice(f"{suspicious[0]}. {EVERY_STEP}")
+        # The author of an unmodified program has never heard of our rules for its branches.
+        if self._job.command:
+            causes = max((each.sentence for each in explanations), key=len)  # Diverged machines cannot ask each other.
+            self._mesh.on_divergence = functools.partial(self._on_divergence, shared, causes)
 
     def _on_divergence(self, shared: SharedModel, causes: str, error: ScriptError) -> None:
         """Follow the first machine's branch of the program, if the run can continue on that machine alone."""
@@ -121,5 +128,5 @@ class SameResult:
         if self._job.on_mismatch == "warn":
             notice(what, topic=predicate)
             return
-        causes = likely_causes.explain(self._mesh, self._job, self._model)[rank] or UNKNOWN_CAUSE
+        causes = likely_causes.explain(self._mesh, self._job, self._model)[rank].sentence or UNKNOWN_CAUSE
         self._mesh.on_finding(Finding(f"{what}. {causes}", fix, last_right_step))

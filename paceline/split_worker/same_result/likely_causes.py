@@ -1,6 +1,7 @@
 """List what differs between two machines, to explain why they compute different results.
 
-Nothing here decides whether a result is wrong. It only words the message of a check that has found that.
+Nothing here decides whether a result is wrong. It words the message of a check that has found that, and says which
+machines need a closer watch.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from paceline.parallel.script_code import is_entered, is_script
 from paceline.train.checks.process_setup import describe_setup
 
 TOPIC = "facts"
+MODEL = "model"
 
 MAX_NAMED = 4
 MAX_ITEMS = 200
@@ -55,24 +57,49 @@ class Facts(msgspec.Struct):
     versions: dict[str, str]
 
 
-def explain(mesh: LinkMesh, job: Job, model: nn.Module | None) -> list[str]:
-    """Return for each rank a sentence on how it differs from the leader, or "". All machines call this.
+class Explanation(msgspec.Struct):
+    """How one machine differs from the leader.
+
+    Attributes:
+        sentence: It names the likeliest causes, and is empty if there is none.
+        is_suspicious: Whether its program has another setting, which may begin to matter in any step.
+    """
+
+    sentence: str = ""
+    is_suspicious: bool = False
+
+
+def explain(mesh: LinkMesh, job: Job, model: nn.Module) -> list[Explanation]:
+    """Return for each rank how it differs from the leader. All machines call this.
 
     The leader's facts stay with it, because even the hash of a secret must not reach a host.
-
-    Args:
-        model: If it is given, its attributes are compared too.
     """
     own = _collect(model, reads_environment=not job.hosts)  # A host fetches each variable that is read there.
-    sentences = [""]
+    explanations = [Explanation()]
     if mesh.is_leader:
         for peer in mesh.peers:
-            found = list(differences(own, msgspec.msgpack.decode(mesh.take(peer, TOPIC), type=Facts)))
-            sentences.append(f"On machine {mesh.machines[peer]}, {', '.join(found[:MAX_NAMED])}" if found else "")
+            other = msgspec.msgpack.decode(mesh.take(peer, TOPIC), type=Facts)
+            found = list(differences(own, other))
+            sentence = f"On machine {mesh.machines[peer]}, {', '.join(found[:MAX_NAMED])}" if found else ""
+            explanations.append(Explanation(sentence, is_suspicious(own, other)))
     else:
         mesh.post(0, TOPIC, msgspec.msgpack.encode(own))
-    shared: list[str] = mesh.broadcast(sentences, name="the differences between the machines")
-    return shared
+    shared = mesh.broadcast(msgspec.to_builtins(explanations), name="the differences between the machines")
+    return msgspec.convert(shared, list[Explanation])
+
+
+def is_suspicious(first: Facts, other: Facts) -> bool:
+    """Return whether a number differs in the model, or in a program that also has another file or variable.
+
+    Either of the latter is common by itself, as with the number of cores, or with a result of an earlier run.
+
+    >>> first = Facts({"best.pt": "a"}, {}, {"cores": 8.0}, {})
+    >>> [is_suspicious(first, Facts(files, {}, {"cores": 4.0}, {})) for files in (first.files, {})]
+    [False, True]
+    """
+    changed = [name for name, value in first.settings.items() if repr(other.settings.get(name, value)) != repr(value)]
+    has_other_inputs = first.files != other.files or first.environment != other.environment
+    return any(has_other_inputs or name.startswith(f"{MODEL}.") for name in changed)
 
 
 def differences(first: Facts, other: Facts) -> Iterator[str]:
@@ -98,11 +125,11 @@ def differences(first: Facts, other: Facts) -> Iterator[str]:
             yield f"{name} has version {other.versions[name]} instead of {version}"
 
 
-def _collect(model: nn.Module | None, reads_environment: bool) -> Facts:
+def _collect(model: nn.Module, reads_environment: bool) -> Facts:
     words = _named_words()
     settings = dict(_program_settings())
-    for path, module in () if model is None else model.named_modules():
-        settings.update(_numbers(f"model.{path}".rstrip("."), vars(module), MAX_DEPTH - 1))
+    for path, module in model.named_modules():
+        settings.update(_numbers(f"{MODEL}.{path}".rstrip("."), vars(module), MAX_DEPTH - 1))
     variables = [word for word in words if word in os.environ] if reads_environment else []
     return Facts(
         files={word: _hash_file(word) for word in words if os.path.isfile(word)},

@@ -75,12 +75,14 @@ class MachineComparison(PassCheck):
     Attributes:
         is_in_loop: Returns whether a pass that starts now is one of the training loop's.
         on_first_step: Is called before the first of those passes.
+        compares_every_step: Whether the machines differ in a way that may begin to matter at any time.
         has_half_precision: Whether a compared pass has computed in 16 bits on any machine.
     """
 
     def __init__(self, shared: SharedModel, on_difference: Callable[[int, str, int], object]) -> None:
         self.is_in_loop: Callable[[], bool] = lambda: True
         self.on_first_step: Callable[[], object] = lambda: None
+        self.compares_every_step = False
         self.has_half_precision = False
         self._shared = shared
         self._mesh = shared.mesh
@@ -102,6 +104,8 @@ class MachineComparison(PassCheck):
         if self._first_step is None:
             self._first_step = step
             self.on_first_step()
+        if self.compares_every_step:
+            return True
         if step >= self._next_step:
             steps_here = step - self._first_step
             self._next_step = step + steps_here + 1
