@@ -47,14 +47,12 @@ for step in range(12):
         x = next(batches)
     train(x)
 """,
-    "divides by an epoch's batches": """
+    "reads an epoch's last batch": """
 model, optimizer, loader = worker.prepare(model, optimizer, loader)
 for epoch in range(3):
-    sizes = []
     for x in loader:
         train(x)
-        sizes.append(len(x))
-    print(sum(sizes) / len(sizes))
+    print(x.mean())
 """,
     "has two phases": """
 for epochs in (2, 1):
@@ -90,7 +88,7 @@ def crash(folder: Path, loop: str, *settings: str) -> tuple[int, str]:
     ("loop", "mode"),
     [
         ("counts its steps", "--machines"),
-        ("divides by an epoch's batches", "--workers"),
+        ("reads an epoch's last batch", "--workers"),
         ("has two phases", "--machines"),
         ("gets no checkpoints", "--machines"),
     ],
