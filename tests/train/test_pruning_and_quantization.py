@@ -167,7 +167,7 @@ def test_removing_a_mask_before_the_last_step_names_the_fix(launch, via):
 def test_an_entering_worker_prunes_by_the_runs_weights():
     layer = prune.identity(nn.Linear(4, 1), "weight")
     layer.load_state_dict({"weight_orig": torch.tensor([[4.0, 1.0, 3.0, 2.0]])}, strict=False)
-    PrunedWeights(layer, refresh=True)
+    PrunedWeights(layer).derive_unless_loaded(refresh=True)
     assert layer.weight.tolist() == [[4, 1, 3, 2]]
 
 
