@@ -104,7 +104,8 @@ def elements(thing: Any) -> list[Any]:
 
 def size_of(thing: Any, counts_bytes: bool = True) -> float:
     """Count elements until MAX_ELEMENTS is exceeded. Return infinity for anything but plain data."""
-    size, rest = 0.0, [thing]
+    size = 0.0
+    rest = [thing]
     while rest and size <= MAX_ELEMENTS:
         part = rest.pop()
         if type(part) in LISTS | DICTS:
