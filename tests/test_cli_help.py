@@ -58,3 +58,8 @@ def test_a_commands_own_flags_are_not_read_as_settings(command: str) -> None:
         if argument.name.startswith("--"):
             own = [command, argument.name, *([] if argument.hint is bool else ["1"])]
             assert settings_as_sets([*own, "--seed", "3"]) == [*own, "--set", "seed=3"]
+
+
+@pytest.mark.parametrize("key", [key for key, form in settings_help.FORMS.items() if not form])
+def test_a_flag_that_the_help_shows_without_a_value_needs_none(key):
+    assert settings_as_sets(["run", f"--{key.replace('_', '-')}"]) == ["run", "--set", f"{key}=true"]

@@ -154,7 +154,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
             path, value = path.removeprefix("no_"), "false"
         elif path in ("no_hosts", "no_env") and not equals:
             path = path.removeprefix("no_")
-        elif path in ("offer_project", "ddp") and not equals:
+        elif path in ("offer_project", "ddp", "accept_changes") and not equals:
             value = "true"
         elif not equals:
             value = next(rest, "")

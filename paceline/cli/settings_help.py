@@ -76,6 +76,7 @@ FORMS = {
     "recompute": " [K]",
     "offer_project": "",
     "ddp": "",
+    "accept_changes": "",
 }
 """What follows the flag, where its type does not say it."""
 
