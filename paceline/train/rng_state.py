@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Mapping
 from typing import Any
@@ -10,6 +11,7 @@ import numpy as np
 import torch
 
 from paceline.model.random_states import RNG_LOCK, load_state, seed_python
+from paceline.model.tensor_bytes import as_bytes
 
 States = dict[str, Any]
 
@@ -25,6 +27,18 @@ def states(with_devices: bool = True) -> States:
         if with_devices and (devices := accelerator_module()) is not None:
             found["devices_from_current"] = [devices.get_rng_state(index) for index in _from_current(devices)]
         return found
+
+
+def fingerprint(found: States) -> tuple[object, ...]:
+    """Return a value that is equal for equal results of `states`. It costs far less than encoding them.
+
+    >>> before = fingerprint(states())
+    >>> _ = random.random()
+    >>> before == fingerprint(states()), fingerprint(states()) == fingerprint(states())
+    (False, True)
+    """
+    tensors = [found["torch"], *found.get("devices_from_current", ())]
+    return found["python"], pickle.dumps(found["numpy"]), *(bytes(as_bytes(each)) for each in tensors)
 
 
 def seed(number: int, with_torch: bool = True) -> None:

@@ -138,7 +138,7 @@ class SplitInFlightBatches(InFlightBatches):
         self.model_calls = same_inputs.ModelCalls(self._mesh)
         self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
         self._offers = same_inputs.BatchOffers()
-        self._sent_random_states = b""
+        self._sent_random_states: tuple[object, ...] = ()
         self._readers = same_inputs.first_readers(self._mesh)
         self.weigher = PooledWeigher(self.history, self.rank_weight, self._readers)
         self._logged: list[LogCall] = []
@@ -270,10 +270,12 @@ class SplitInFlightBatches(InFlightBatches):
 
     def _changed_random_states(self, are_needed: bool) -> bytes:
         """Return the leader's states if it has drawn since the last batch, because it may have done so alone."""
-        states = self._encode_random_states()
-        has_changed = states != self._sent_random_states
-        self._sent_random_states = states
-        return states if has_changed or are_needed else b""
+        if not self._mesh.is_leader:
+            return b""
+        now = rng_state.fingerprint(rng_state.states(with_devices=self.model_calls.have_like_devices))
+        has_changed = now != self._sent_random_states
+        self._sent_random_states = now
+        return self._encode_random_states() if has_changed or are_needed else b""
 
     def _encode_random_states(self) -> bytes:
         if not self._mesh.is_leader:
