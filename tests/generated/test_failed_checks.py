@@ -1,6 +1,7 @@
 """Whatever a check finds, and however late, the run ends with the weights of one process."""
 
 import contextlib
+import os
 from unittest import mock
 
 import pytest
@@ -147,6 +148,23 @@ def switch_a_term_on_after_training(prepare):
 @pytest.mark.parametrize("way", ["divided", "pipeline"])
 def test_a_change_after_the_last_pass_is_no_fault(machines, way):
     assert_like_one_process(machines, way, switch_a_term_on_after_training)
+    assert machines.returns == []
+
+
+def change_own_weights_after_training(prepare):
+    prepared = []
+
+    def keeping(*things):
+        prepared.extend(prepare(*things))
+        return prepared
+
+    result = train_with_late_term(keeping, "number", first=STEPS)
+    prepared[0][1].weight.data.add_(os.getpid() % 1000 / 1000)
+    return result
+
+
+def test_weights_that_a_machine_changes_after_training_are_no_fault(machines):
+    assert_like_one_process(machines, "divided", change_own_weights_after_training)
     assert machines.returns == []
 
 

@@ -26,6 +26,7 @@ from paceline.parallel.model_state import is_plain
 from paceline.parallel.sharing import micro_batches
 from paceline.parallel.sharing.micro_batches import Workload
 from paceline.parallel.sharing.shared_model import SharedModel
+from paceline.parallel.whole.scope import using_shards
 
 CHEAP_BYTES = 1 << 20
 """A module's own loss is computed once on the whole batch, unless that would join a larger tensor."""
@@ -159,12 +160,19 @@ class Bodies:
             except Unauditable:  # The script may have taken the model apart after training.
                 return ""
             except ModelError as error:
-                return error.what
+                return error.what if self._have_same_weights(site.module) else ""
             return ""
 
         modes = CallModes.of(site.modules, site.training_flags, self._mesh.device)
         audit = functools.partial(body.audits.audit_latest_pass, type(site.module).__name__, find_late_mismatch)
         self._mesh.closing_audits.keep(body, modes, audit)
+
+    def _have_same_weights(self, module: nn.Module) -> bool:
+        """After its training, a script may change the weights on one machine, as when it saves an EMA under a guard."""
+        with using_shards():
+            digests = [digest_of(each.detach()) for each in module.parameters()]
+        by_rank = self._mesh.all_gather("the audited weights", digests)
+        return all(each == digests for each in by_rank)
 
     def _audit_gradients(self, site: Site, division: Division, parts: Sequence[slice]) -> None:
         """Raise ModelError if the machines' terms do not add up to the gradient of the whole batch."""
