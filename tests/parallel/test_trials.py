@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from paceline.errors import ModelError
+from paceline.errors import CheckFailed, ModelError
 from paceline.parallel.model_state import ModelState
 from paceline.parallel.recompute import apply_recompute
 from paceline.parallel.sharing.dataflow import Dataflow
@@ -225,21 +225,9 @@ class Growing(Block):
         return self.gain * super().forward(x)
 
 
-def test_a_pipeline_trains_a_block_that_creates_a_parameter_and_warns(capfd):
-    def check(split):
-        model = Net(block=Growing)
-        reference, ranks = copy.deepcopy(model), split(model)
-        pairs = list(zip(model.parameters(), reference.parameters(), strict=True))
-        for x in vectors():
-            losses = [square(each, x) for each in (model, reference)]
-            torch.testing.assert_close(*losses)
-            sum(losses).backward()
-        ranks.finish_gradients()
-        for own, whole in pairs:
-            torch.testing.assert_close(own.grad.clone(), whole.grad)
-
-    run_way("pipeline on one host", check)
-    assert "saved weights may lack them" in capfd.readouterr().err
+def test_a_pipeline_stops_at_a_block_that_creates_a_parameter():
+    with pytest.raises(CheckFailed, match=r"creates parameters.*call the model once before creating the optimizer"):
+        run_way("pipeline on one host", lambda split: assert_trains_alike(split, Net(block=Growing)))
 
 
 def test_a_pipeline_refuses_a_first_pass_that_it_would_change():

@@ -42,7 +42,7 @@ NEW_CALL = "a new kind of call of the model"
 NO_OWN_PASSES = "every machine must compute each whole pass, as when forward() keeps a tensor outside its output"
 
 FAILED_CHECK = "a check has failed earlier in this run"
-FAILED_CHECK_FIX = "correct the cause that it has named, and start a new run"
+FAILED_CHECK_FIX = "correct the cause that the run folder's failed_checks.json names, and start a new run"
 
 Ranking = Callable[[Profile], list[Prediction]]
 

@@ -13,6 +13,7 @@ from paceline.errors import ScriptError
 from paceline.job import Job
 from paceline.log import notice
 from paceline.model import trees
+from paceline.model.describe import is_standard
 from paceline.model.device_identity import describe_hardware
 from paceline.model.tensor_hashes import digest_of
 from paceline.parallel.findings import Finding, Outcome, decide
@@ -50,7 +51,8 @@ class SameResult:
         self._has_accelerator = any(kind != "cpu" for _, kind in devices)
         self._passes: MachineComparison | None = None
         self._suspect_steps: deque[int] = deque(maxlen=SUSPICIONS)
-        state = trees.dense_tensors([list(each.state.values()) for each in optimizers])
+        # A custom optimizer may derive its state from the initial weights, and gets the leader's along with those.
+        state = trees.dense_tensors([list(each.state.values()) for each in optimizers if is_standard(each)])
         self._initial_states = mesh.all_gather("the optimizers' state", sorted(map(digest_of, state)))
 
     def watch(self, shared: SharedModel, is_in_loop: Callable[[], bool]) -> None:
