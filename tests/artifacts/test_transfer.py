@@ -15,16 +15,18 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from paceline.artifacts.checkpoints import checkpoint_folder, transfer
+from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks, transfer
 from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.artifacts.checkpoints.transfer import Downloader, Pace, Uploader, partial_path
 from paceline.artifacts.checkpoints.uploads import Uploads
 from paceline.errors import SaveError
 from paceline.exchange.client.run_files import RemoteRunFolder
+from paceline.parallel.findings import Precaution, Verdict
 from paceline.protocol import messages as m
-from paceline.protocol.actions import CommitCheckpoint, CompleteCheckpoint, DiscardCheckpoint
+from paceline.protocol.actions import CommitCheckpoint, CompleteCheckpoint, DiscardCheckpoint, OfferCheckpoint
 from paceline.protocol.completion.events import CheckpointCompleted, FolderOpened, ManifestWritten
 from paceline.runtime.launch.mirror import Mirror
+from paceline.runtime.server.mirror_feed import MirrorFeed
 from paceline.split_worker.ranks.checkpoint_copy import copy_to_followers
 from tests.artifacts.test_checkpoints import write_checkpoint
 
@@ -233,6 +235,29 @@ def test_a_mirror_continues_an_interrupted_checkpoint(tmp_path: Path) -> None:
             )
     assert starts[8:12] == [800, 900, 900, 1000]
     assert contents(incoming) == contents(source.folder)
+
+
+def test_a_mirror_sets_aside_once_what_a_failed_check_has_found_suspect(tmp_path: Path) -> None:
+    (served := tmp_path / "served").mkdir()
+    failed_checks.record(served, Verdict("the sum is wrong", right_updates=1, precaution=Precaution.ALONE))
+    offers = []
+    link = SimpleNamespace(send=offers.append)
+    feed = MirrorFeed(served, "the restarted server", saves=True, report=lambda event: None)
+    feed.receive(link, m.NextCheckpoint())
+    feed.offer(OfferCheckpoint(id(link), -1))
+    offer = m.DECODER.decode(msgspec.msgpack.encode(offers[0]))
+
+    folder = tmp_path / "mirror"
+    mirror = Mirror(str(folder), None)
+    mirror._claim(offer.run)
+    for number in range(3):
+        write_checkpoint(folder, number, keep=5)
+    mirror._store(None, offer)
+    assert checkpoint_folder.committed(folder) == [1, 0]
+    assert failed_checks.precautions(folder) == [Precaution.ALONE]
+    write_checkpoint(folder, 2, keep=5)
+    mirror._store(None, offer)
+    assert checkpoint_folder.committed(folder) == [2, 1, 0]
 
 
 def contents(folder: Path) -> dict[str, bytes]:

@@ -33,15 +33,23 @@ SUSPECT = "suspect"
 def record(run: Path, verdict: Verdict) -> None:
     """Store a verdict. If the disk refuses that, `remove_suspects` finds none."""
     try:
-        _write(run / VERDICTS, [*_read_verdicts(run), verdict])
+        _write(run / VERDICTS, [*read_verdicts(run), verdict])
         _write(run / OPEN_VERDICT, verdict)
     except (OSError, SaveError) as error:
         logger.warning("the run folder cannot record a failed check: %s", error)
 
 
+def read_verdicts(run: Path) -> list[Verdict]:
+    """Return the verdicts of all failed checks, in order."""
+    try:
+        return msgspec.json.decode((run / VERDICTS).read_bytes(), type=list[Verdict])
+    except (OSError, msgspec.DecodeError):
+        return []
+
+
 def precautions(run: Path) -> list[Precaution]:
     """Return the precautions that every start of this run observes."""
-    return [each.precaution for each in _read_verdicts(run) if each.precaution is not None]
+    return [each.precaution for each in read_verdicts(run) if each.precaution is not None]
 
 
 def restricted(job: jobs.Job, run: Path) -> jobs.Job:
@@ -101,13 +109,6 @@ def _has_passed(folder: Path, right_updates: int) -> bool:
         return True
     # A later training phase counts its updates anew.
     return not manifest.training_stage and sum(manifest.versions) <= right_updates
-
-
-def _read_verdicts(run: Path) -> list[Verdict]:
-    try:
-        return msgspec.json.decode((run / VERDICTS).read_bytes(), type=list[Verdict])
-    except (OSError, msgspec.DecodeError):
-        return []
 
 
 def _write(path: Path, value: object) -> None:

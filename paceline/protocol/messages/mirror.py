@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import field
 
+from paceline.parallel.findings import Verdict
 from paceline.protocol.messages.base import Message
 
 
@@ -18,7 +19,7 @@ class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
     """The reply to `NextCheckpoint`. `number` is -1 if there is no newer one yet.
 
     `files` has the sizes of the checkpoint's files, the event logs and the settings, by their path in the run folder.
-    The mirror may request them with `ReadFile`.
+    The mirror may request them with `ReadFile`. `verdicts` are those of all checks that have failed in the run.
     """
 
     run: str
@@ -26,3 +27,4 @@ class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
     saves: bool
     number: int = field(default=-1, name="cut")
     files: dict[str, int] = {}  # noqa: RUF012
+    verdicts: tuple[Verdict, ...] = ()

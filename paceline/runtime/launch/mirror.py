@@ -13,7 +13,7 @@ from pathlib import Path
 
 from paceline import job as jobs
 from paceline.artifacts import folder_lock
-from paceline.artifacts.checkpoints import checkpoint_folder, integrity
+from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks, integrity
 from paceline.artifacts.checkpoints.transfer import Downloader, Pace, partial_path
 from paceline.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.comm import transport
@@ -21,6 +21,7 @@ from paceline.comm.endpoints import Endpoint
 from paceline.errors import JobError, SaveError
 from paceline.exchange.client.reconnection import MAX_DELAY_S, UNREACHABLE
 from paceline.log import notice
+from paceline.parallel.findings import Verdict
 from paceline.protocol import messages as m
 from paceline.runtime.cluster.invitation import Invitation
 
@@ -85,7 +86,7 @@ class Mirror:
             try:
                 sock = sock or self._connect()
                 offer = offer or self._ask(sock)
-                if offer.number >= 0:
+                if offer.number >= 0 or self._unseen_verdicts(offer):
                     self._store(sock, offer)
             except (*UNREACHABLE, ConnectionError):  # The worker reports that itself.
                 if sock is not None:
@@ -94,12 +95,20 @@ class Mirror:
                 time.sleep(MAX_DELAY_S)
             offer = None
 
+    def _unseen_verdicts(self, offer: m.CheckpointOffer) -> tuple[Verdict, ...]:
+        """Return the verdicts of the checks that have failed since the checkpoints here were copied."""
+        return offer.verdicts[len(failed_checks.read_verdicts(self._folder)) :]
+
     def _store(self, sock: socket.socket, offer: m.CheckpointOffer) -> None:
         """After a failure on this machine, the next checkpoint is the next attempt."""
         try:
             with folder_lock.locked(self._folder):
                 self._claim(offer.run)
-                self._copy(sock, offer)
+                for verdict in self._unseen_verdicts(offer):
+                    failed_checks.record(self._folder, verdict)
+                    failed_checks.remove_suspects(self._folder, has_check_failed=True)
+                if offer.number >= 0:
+                    self._copy(sock, offer)
         except ConnectionError:
             raise
         except (JobError, OSError, SaveError) as error:

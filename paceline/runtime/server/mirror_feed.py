@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO
 
-from paceline.artifacts.checkpoints import checkpoint_folder, transfer
+from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks, transfer
 from paceline.artifacts.events.event_log import paths
 from paceline.artifacts.run import run_id
 from paceline.comm.transport import Link
@@ -40,6 +40,8 @@ class MirrorFeed:
     ) -> None:
         self._folder, self._session, self._saves, self._report = folder, session, saves, report
         self._mirrors: dict[int, _MirrorConnection] = {}
+        # A later verdict ends this server, which may still offer a checkpoint that it has found suspect.
+        self._verdicts = tuple(failed_checks.read_verdicts(folder))
 
     def receive(self, link: Link, message: m.NextCheckpoint | m.ReadFile) -> None:
         """Handle a mirror's request. Raises FrameError for a file that was not offered."""
@@ -70,7 +72,8 @@ class MirrorFeed:
             mirror.close_files()
         sizes = {name: os.fstat(file.fileno()).st_size for name, file in mirror.files.items()}
         number = action.number if sizes else -1
-        mirror.link.send(m.CheckpointOffer(run_id(self._folder), self._session, self._saves, number, sizes))
+        offer = m.CheckpointOffer(run_id(self._folder), self._session, self._saves, number, sizes, self._verdicts)
+        mirror.link.send(offer)
 
     def _names(self, number: int) -> list[str]:
         """List what a resume needs. The run's credentials and the processes' output stay on this host."""
