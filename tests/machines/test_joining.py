@@ -20,8 +20,8 @@ def train(worker):
 """
 
 
-def test_a_machine_with_other_data_is_refused_alone(tmp_path, monkeypatch):
-    """The others share a hash seed without being given one. An edited script only warns."""
+def test_a_machine_with_other_data_or_code_is_refused_alone(tmp_path, monkeypatch):
+    """The others share a hash seed without being given one."""
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setenv("PYTHONPATH", paceline.__path__[0] + "/..")
     for disk, words, edit in [
@@ -40,6 +40,8 @@ def test_a_machine_with_other_data_is_refused_alone(tmp_path, monkeypatch):
         wait_for(lambda: events.exists() and "1 of 2 machines" in events.read_text())
         assert pool.join("wrong", "script.py:train", is_far=False).wait(200) == 2
         assert "machine 1's training data differs from machine 0's" in pool.output("wrong")
+        # Until the first machine is back, a newcomer would be machine 0, and its code would be the run's.
+        wait_for(lambda: "1 of 2 machines" in pool.output("a").partition("restarting the script")[2])
         assert pool.join("edited", "script.py:train", is_far=False).wait(200) == 2
         assert "machine 1's code differs from machine 0's: script.py" in pool.output("edited")
         second = pool.join("b", "script.py:train", is_far=False)

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
+from paceline.artifacts.checkpoints import failed_checks
 from paceline.errors import WorkerLost
 from paceline.parallel.automatic import measurement, real_steps, step_watch, timed_pass
 from paceline.parallel.automatic.ways import Layer, Machine, Profile
@@ -76,12 +77,20 @@ def launch(train, folder, **settings):
 
 
 def test_a_loop_of_single_rows_is_watched_for_a_step_and_then_computed_in_turn(tmp_path, capfd):
-    run = launch(accumulating, tmp_path, args={"penalty_from": 3 * PASSES - 1})
-    assert_weights(run.weights(), accumulating(penalty_from=3 * PASSES - 1).state_dict(), 1e-12)
+    run = launch(accumulating, tmp_path)
+    assert_weights(run.weights(), accumulating().state_dict(), 1e-12)
     ((step, flags),) = choices(run)
     assert step == 1
     assert sum(map(int, flags.removeprefix("--machines 2 --turns ").split(","))) == PASSES
     assert "machines 0 and 1 take turns" in "".join(capfd.readouterr())
+
+
+def test_a_late_second_derivative_through_a_custom_function_returns_to_one_machine(tmp_path):
+    run = launch(accumulating, tmp_path, args={"penalty_from": 3 * PASSES - 1})
+    assert_weights(run.weights(), accumulating(penalty_from=3 * PASSES - 1).state_dict(), 1e-12)
+    (verdict,) = failed_checks.read_verdicts(run.folder)
+    assert verdict.cause.startswith("create_graph=True would give Sleep.backward its gradient in two parts")
+    assert verdict.right_updates == 2
 
 
 def test_a_loop_that_only_one_machine_can_differentiate_stays_on_one(tmp_path, capfd):
