@@ -118,6 +118,7 @@ def misjudged(worker=None):
         measure, step_watch.can_correct_balance = measurement.Profiler.measure, lambda *_: True
 
         def equal_for_now(*args):
+            Block.calls = itertools.count()  # The machines have already compared a pass.
             profile = measure(*args)
             calls = next(Block.calls)
             assert 0 < calls <= 4 * (1 + timed_pass.SAMPLED_UNITS)  # The first block's input needs no gradient.
