@@ -6,6 +6,7 @@ All code that probes or times a model puts its passes into `undone`, and each si
 from __future__ import annotations
 
 import contextlib
+import gc
 import time
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
@@ -62,6 +63,18 @@ def undone(model: nn.Module, function: Callable[..., Any]) -> Iterator[Callable[
     finally:
         tensors.restore()
         state.restore()
+
+
+@contextlib.contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Surround a trial. A large model's snapshots would trigger full collections, which take a third of its time."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 @contextlib.contextmanager

@@ -30,7 +30,14 @@ from paceline.parallel.audit.sketches import Sketch, add_up, relative_distances
 from paceline.parallel.out_of_memory import is_out_of_memory
 from paceline.parallel.sharing import huggingface
 from paceline.parallel.sharing.shared_model import SharedModel
-from paceline.parallel.trials import Changes, auditing, trial_pass, undone, without_zero_weights
+from paceline.parallel.trials import (
+    Changes,
+    auditing,
+    trial_pass,
+    undone,
+    without_garbage_collection,
+    without_zero_weights,
+)
 from paceline.parallel.whole.scope import using_shards
 from paceline.torch_private import backward_hooks, disable_current_modes, post_accumulate_grad_hooks
 
@@ -269,6 +276,7 @@ def without_trace(
 ) -> Iterator[Changes]:
     """Surround a trial pass with gradients, in which `function` calls `module`. See `without_zero_weights`."""
     with (
+        without_garbage_collection(),
         without_zero_weights(module) if fills_zeros else contextlib.nullcontext(),
         undone(module, function),
         huggingface.restoring_collected(module),

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import gc
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any, Literal, NamedTuple
 
@@ -25,7 +24,7 @@ from paceline.parallel.pass_observer import PassObserver, Term
 from paceline.parallel.sharing import comparison, huggingface, outputs
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.micro_batches import Workload, batched_choices, count_rows, take_rows
-from paceline.parallel.trials import Baseline, trial_pass, undone, without_zero_weights
+from paceline.parallel.trials import Baseline, trial_pass, undone, without_garbage_collection, without_zero_weights
 from paceline.torch_private import (
     DisableTorchFunction,
     backward_hooks,
@@ -86,24 +85,12 @@ class _Trial(NamedTuple):
     tracker: RowTracker
 
 
-@contextlib.contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """The snapshots of a large model would trigger full collections, which take a third of a trial's time."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
 def trial_parts(rows: int) -> list[slice]:
     """Return the parts of a batch that a first trial compares."""
     return [slice(0, 1), slice(1, min(3, rows))]
 
 
-@_without_garbage_collection()
+@without_garbage_collection()
 def find_division(
     model: nn.Module,
     work: Workload,
