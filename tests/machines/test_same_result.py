@@ -14,7 +14,7 @@ from paceline.errors import CheckFailed, ScriptError
 from paceline.job import Job
 from paceline.parallel.sharing.loss_record import LossSummary
 from paceline.parallel.split_model import SplitModel
-from paceline.split_worker.same_result import comparisons, trial_comparison
+from paceline.split_worker.same_result import comparisons, likely_causes, trial_comparison
 from paceline.split_worker.same_result.comparisons import SameResult
 from tests.support.ranks import run_ranks
 
@@ -223,6 +223,22 @@ def test_an_optimizer_state_that_only_the_first_machine_has_loaded_is_found():
     finding, step = finding_of(run)
     assert step == 0
     assert "another state of the optimizer" in finding.cause
+
+
+def test_the_search_for_settings_runs_none_of_the_programs_code():
+    def fail(*_):
+        raise KeyError("this would import every model")
+
+    class LazyMapping(dict):  # Transformers' MODEL_MAPPING is one.
+        items = keys = values = __iter__ = fail
+
+    class LazyConfig:
+        __slots__ = ()
+        __getattr__ = fail
+        __class__ = property(fail)
+
+    variables = {"mapping": LazyMapping(rate=0.5), "config": LazyConfig(), "huge": 10**400, "share": np.float32(2)}
+    assert dict(likely_causes._numbers("", variables, depth=2)) == {"mapping.rate": 0.5, "share": 2.0}
 
 
 def test_the_likely_cause_names_a_file_and_a_variable_but_no_value(tmp_path):

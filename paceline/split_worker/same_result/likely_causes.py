@@ -6,16 +6,17 @@ machines need a closer watch.
 
 from __future__ import annotations
 
-import numbers
+import itertools
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 import msgspec
+import numpy as np
 import xxhash
 from torch import nn
 
@@ -161,24 +162,27 @@ def _program_settings() -> Iterator[tuple[str, float]]:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if is_script(str(frame.f_globals.get("__name__"))):
-            yield from _numbers("", frame.f_globals | frame.f_locals, MAX_DEPTH)
+            yield from _numbers("", {**frame.f_globals, **frame.f_locals}, MAX_DEPTH)
         frame = frame.f_back
 
 
-def _numbers(path: str, members: Mapping[Any, Any], depth: int) -> Iterator[tuple[str, float]]:
-    for key, value in list(members.items())[:MAX_ITEMS]:
-        if not isinstance(key, str) or key.startswith("_") or not key.isprintable() or OWN_TO_MACHINE.search(key):
+def _numbers(path: str, members: dict[Any, Any], depth: int) -> Iterator[tuple[str, float]]:
+    """Yield the settings among `members`. The methods of a container could load something lazily, or fail."""
+    for key, value in list(itertools.islice(dict.items(members), MAX_ITEMS)):
+        if type(key) is not str or key.startswith("_") or not key.isprintable() or OWN_TO_MACHINE.search(key):
             continue
         name = f"{path}.{key}".lstrip(".")
-        if isinstance(value, numbers.Real):
-            if abs(float(value)) < CLOCK_S:
+        kind = type(value)
+        if issubclass(kind, int | float | np.integer | np.floating):
+            if -CLOCK_S < value < CLOCK_S:
                 yield name, float(value)
-        elif depth and isinstance(value, dict):
+        elif depth and issubclass(kind, dict):
             yield from _numbers(name, value, depth - 1)
-        elif depth and not isinstance(value, nn.Module) and _is_settings(value):
+        elif depth and not issubclass(kind, nn.Module) and _is_settings(value):
             yield from _numbers(name, vars(value), depth - 1)
 
 
 def _is_settings(value: object) -> bool:
-    is_named_so = type(value).__name__.endswith(("Namespace", "Config")) and hasattr(value, "__dict__")
+    kind = type(value)
+    is_named_so = kind.__name__.endswith(("Namespace", "Config")) and kind.__dictoffset__ != 0
     return is_named_so or is_entered(value, set())
