@@ -108,7 +108,7 @@ SEEN_ELSEWHERE = {
     "on_loss": "machines.test_recovery:test_launched_machines_restart_from_a_checkpoint_when_one_is_killed",
     "reconnect_s": "machines.test_recovery:test_losing_a_machine_without_checkpoints_says_how_to_survive_it",
     "lease_s": "machines.test_hub:test_a_launched_machine_pauses_the_run_if_it_hangs_but_not_if_it_dies",
-    "on_mismatch": "machines.test_joining:test_a_machine_with_other_data_is_refused_alone",
+    "on_mismatch": "machines.test_joining:test_a_machine_with_other_data_or_code_is_refused_alone",
     "command": "runtime.test_run_command:test_a_killed_training_process_is_replaced",
     "parallel.automatic": "machines.test_settings:test_a_way_without_stages_names_the_settings_that_need_them",
     "parallel.shares": "machines.test_settings:test_a_run_prints_each_line_once",
