@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from operator import attrgetter
 from typing import Any, NoReturn
@@ -354,6 +354,7 @@ def call_at_start(backend: Any, function: Callable[[], object]) -> None:
 PICKLE_FUNCTION = "_object_to_tensor"
 UNPICKLE_FUNCTION = "_tensor_to_object"
 NEW_GROUP_FUNCTION = "_new_process_group_helper"
+SET_TIMEOUT_FUNCTION = "_set_pg_timeout"
 """Functions of `torch.distributed.distributed_c10d` that paceline replaces."""
 
 work_from_future = _find("torch._C._distributed_c10d:_create_work_from_future")
@@ -362,6 +363,24 @@ work_from_future = _find("torch._C._distributed_c10d:_create_work_from_future")
 def process_groups() -> Any:
     """Return the table that maps each process group to its backend's name and its store."""
     return torch.distributed.distributed_c10d._world.pg_map
+
+
+def record_backend(group: Any, backend: str, by_device: str) -> None:
+    """Make `get_backend` and `get_backend_config` return these names for a process group."""
+    world: Any = torch.distributed.distributed_c10d._world
+    _, store = world.pg_map[group]
+    world.pg_map[group] = backend, store
+    world.pg_backend_config[group] = by_device
+
+
+_begin_record = _find("torch._C._autograd:_record_function_with_args_enter")
+_is_profiling = _find("torch._C._autograd:_profiler_enabled")
+
+
+def profile_until_done(name: str, tensors: Sequence[Tensor], future: Any) -> None:
+    """If this thread is being profiled, record an event with these inputs that lasts until the future is done."""
+    if _is_profiling():
+        torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(_begin_record(name, *tensors), future)
 
 
 def operation_count(group: Any) -> int:
@@ -410,11 +429,14 @@ def skip_compiling_frame(skips_callees: bool) -> Any:
 ATTRIBUTES = {
     "torch:Tensor": "_backward_hooks _base _cdata _post_accumulate_grad_hooks _version",
     "torch:ops.aten.add.Tensor": "_schema",
+    "torch:ops.profiler": "_call_end_callbacks_on_jit_fut",
     "torch._C:_FunctionBase": "_sequence_nr",
     "torch.distributed:ProcessGroup": "_get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "_Options",
     "torch.distributed:ProcessGroupGloo._Options": "_devices _timeout",
-    "torch.distributed.distributed_c10d": "_new_process_group_helper _object_to_tensor _tensor_to_object _world",
+    "torch.distributed.distributed_c10d": (
+        "_new_process_group_helper _object_to_tensor _set_pg_timeout _tensor_to_object _world"
+    ),
     "torch.nn.parallel:DistributedDataParallel": "_get_ddp_logging_data",
     "torch.optim.lr_scheduler:LRScheduler": "_is_initial",
 }

@@ -3,8 +3,10 @@
 Read it in this order:
 
 1. `collectives.py` says what each rank sends in a collective, and what it does with the tensors that it receives.
-2. `process_group.py` turns the methods of PyTorch's `ProcessGroup` into those collectives.
-3. `runner.py` sends their messages, matches those that arrive, and completes the `work.py` objects that callers hold.
+2. `process_group.py` turns the collective methods of PyTorch's `ProcessGroup` into those. `link_group.py` adds the
+   rest of that class.
+3. `runner.py` sends the messages of each of the `calls.py`, matches those that arrive, and completes the `work.py`
+   objects that callers hold. `waits.py` adds up who has waited for whom.
 4. `installation.py` gives `init_process_group` this backend, and `store.py` is its key-value store.
 
 `gradient_hook.py` uses only public collectives, so it also works on Gloo and NCCL.

@@ -11,11 +11,12 @@ different call. Terms are added in the order of the ranks, which gives all ranks
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from paceline.errors import ScriptError
@@ -43,8 +44,16 @@ OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 SIZE_FIX = "pad them to one shape; if only the last batches differ, set drop_last"
 
 
-class CollectiveError(ScriptError, RuntimeError):
+class CollectiveError(ScriptError, dist.DistBackendError):
     """A call of `torch.distributed` has failed. It is a RuntimeError, like those of PyTorch's own backends."""
+
+
+class RanksMissing(CollectiveError):
+    """These global `ranks` have not made their call in time, or have ended."""
+
+    def __init__(self, what: str, fix: str = "", ranks: Collection[int] = ()) -> None:
+        super().__init__(what, fix)
+        self.ranks = sorted(ranks)
 
 
 @dataclass(frozen=True)
@@ -56,18 +65,24 @@ class Collective:
         arguments: Describes what must be equal on all ranks, as in "of 4 float32 values".
         dtype: The dtype of the tensors that travel.
         phases: See the module's description.
-        tensors: The caller's tensors that it reads or writes.
+        inputs: The caller's tensors that it reads.
         outputs: Those that it writes.
         source: The rank that has all the data, if there is one.
+        profiler_name: Its name in PyTorch's profiler, if that is another one.
     """
 
     name: str
     arguments: str
     dtype: torch.dtype
     phases: Phases
-    tensors: Sequence[Tensor] = ()
+    inputs: Sequence[Tensor] = ()
     outputs: Sequence[Tensor] = ()
     source: int | None = None
+    profiler_name: str = ""
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [*self.inputs, *self.outputs]
 
     def __str__(self) -> str:
         return f"{self.name} {self.arguments}".rstrip()
@@ -147,7 +162,7 @@ def reduce_scatter(outputs: Sequence[Tensor], inputs: Sequence[Sequence[Tensor]]
         write("reduce_scatter", outputs, combine("reduce_scatter", terms, operation))
 
     arguments = f"({operation}) of {describe(all_inputs)}"
-    return Collective("reduce_scatter", arguments, outputs[0].dtype, phases(), [*all_inputs, *outputs], outputs)
+    return Collective("reduce_scatter", arguments, outputs[0].dtype, phases(), all_inputs, outputs)
 
 
 def operation_name(reduce_op: Any) -> str:
@@ -199,7 +214,7 @@ def all_gather(outputs: Sequence[Sequence[Tensor]], inputs: Sequence[Tensor]) ->
         _write_each("all_gather", outputs, received)
 
     arguments = f"of {describe(all_outputs)}"
-    return Collective("all_gather", arguments, inputs[0].dtype, phases(), [*inputs, *all_outputs], all_outputs)
+    return Collective("all_gather", arguments, inputs[0].dtype, phases(), inputs, all_outputs)
 
 
 def gather(outputs: Sequence[Tensor], tensor: Tensor, root: int, size: int) -> Collective:
@@ -210,7 +225,7 @@ def gather(outputs: Sequence[Tensor], tensor: Tensor, root: int, size: int) -> C
         _write_each("gather", [[each] for each in outputs], received)
 
     arguments = f"of {describe([tensor])} to rank {root}"
-    return Collective("gather", arguments, tensor.dtype, phases(), [tensor, *outputs], outputs)
+    return Collective("gather", arguments, tensor.dtype, phases(), [tensor], outputs)
 
 
 def scatter(output: Tensor, inputs: Sequence[Tensor], root: int, size: int) -> Collective:
@@ -221,7 +236,7 @@ def scatter(output: Tensor, inputs: Sequence[Tensor], root: int, size: int) -> C
         write("scatter", [output], received[root])
 
     arguments = f"of {describe([output])} from rank {root}"
-    return Collective("scatter", arguments, output.dtype, phases(), [output, *inputs], outputs=[output], source=root)
+    return Collective("scatter", arguments, output.dtype, phases(), inputs, [output], source=root)
 
 
 def all_to_all(outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Collective:
@@ -232,16 +247,40 @@ def all_to_all(outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Collectiv
         _write_each("all_to_all", [[each] for each in outputs], received)
 
     dtype = _common_dtype([*inputs, *outputs])
-    return Collective("all_to_all", f"of {dtype_name(dtype)} values", dtype, phases(), [*inputs, *outputs], outputs)
+    return Collective("all_to_all", f"of {dtype_name(dtype)} values", dtype, phases(), inputs, outputs)
 
 
-def barrier(size: int) -> Collective:
+def barrier(size: int, name: str = "barrier") -> Collective:
     """Wait until all ranks have called this."""
 
     def phases() -> Phases:
         yield [_nothing(torch.uint8)] * size
 
-    return Collective("barrier", "", torch.uint8, phases())
+    return Collective(name, "", torch.uint8, phases())
+
+
+# Point to point. Their one phase has a tensor only for the other end --------------------------------------------------
+
+
+def send(tensor: Tensor) -> Collective:
+    def phases() -> Phases:
+        yield [to_host([tensor])]
+
+    return Collective("send", f"of {describe([tensor])}", tensor.dtype, phases(), [tensor])
+
+
+def receive(tensor: Tensor, is_from_any: bool) -> Collective:
+    """Write a message to a tensor. A shorter one fills its beginning."""
+
+    def phases() -> Phases:
+        received = yield []
+        (values,) = received.values()
+        if len(values) < tensor.numel():
+            values = torch.cat([values, to_host([tensor])[len(values) :]])
+        write("recv", [tensor], values)
+
+    name = "recvAnySource" if is_from_any else ""
+    return Collective("recv", f"of {describe([tensor])}", tensor.dtype, phases(), outputs=[tensor], profiler_name=name)
 
 
 # Between the caller's tensors and those that travel -------------------------------------------------------------------
@@ -253,8 +292,11 @@ def describe(tensors: Sequence[Tensor]) -> str:
     >>> describe([torch.zeros(2, 3), torch.zeros(1000)])
     '1,006 float32 values'
     """
-    count = sum([each.numel() for each in tensors])
-    return f"{count:,} {dtype_name(_common_dtype(tensors))} value{'s' * (count != 1)}"
+    return describe_size(sum([each.numel() for each in tensors]), _common_dtype(tensors))
+
+
+def describe_size(count: int, dtype: torch.dtype) -> str:
+    return f"{count:,} {dtype_name(dtype)} value{'s' * (count != 1)}"
 
 
 def to_host(tensors: Sequence[Tensor]) -> Tensor:

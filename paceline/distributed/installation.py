@@ -1,7 +1,8 @@
 """Give `init_process_group` and `new_group` paceline's backend, whichever backend and rendezvous they name.
 
 `register_backend` adds the backend, but PyTorch builds "gloo" and "nccl" before it looks at added ones, and refuses a
-second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass.
+second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass,
+and one that looks for Gloo's or NCCL's class.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from paceline.distributed.process_group import BACKEND, LinkGroup
+from paceline.distributed.link_group import LinkGroup
+from paceline.distributed.process_group import BACKEND
 from paceline.distributed.runner import Runner
 from paceline.distributed.store import LinkStore
 from paceline.errors import ScriptError
-from paceline.torch_private import NEW_GROUP_FUNCTION, check_torch, process_groups
+from paceline.torch_private import NEW_GROUP_FUNCTION, SET_TIMEOUT_FUNCTION, check_torch, record_backend
 
 OWN_PROCESSES_FIX = (
     "let the program read RANK and WORLD_SIZE, as under torchrun. If the command is a wrapper that calls torchrun or "
@@ -45,9 +47,10 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
     """
     check_torch()
 
-    def create_group(options: Any, _backend_options: Any) -> LinkGroup:
-        ranks = options.global_ranks_in_group or range(world_size)
-        return LinkGroup(connect(options.timeout).runner, options.group_id, ranks, options.timeout)
+    def create_group(options: Any, backend: str) -> LinkGroup:
+        runner = connect(options.timeout).runner
+        group = runner.new_group(options.group_id, options.global_ranks_in_group or range(world_size), backend)
+        return LinkGroup(runner, group, options.store, options.timeout)
 
     accelerator = torch.accelerator.current_accelerator()
     devices = ["cpu", *([accelerator.type] if accelerator else [])]
@@ -74,14 +77,37 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
             return new_group(*args, **kwargs)
         if not given["global_ranks_in_group"]:
             check_place(given["group_rank"], given["group_size"])
-        # A bound device makes PyTorch split groups through NCCL.
-        group, store = new_group(**given | {"backend": dist.Backend(BACKEND), "device_id": None})
+        config = distributed_c10d.BackendConfig(named)
+        backends = list(config.get_device_backend_map().values())
+        own_arguments = {
+            "backend": dist.Backend(BACKEND),
+            "backend_options": "nccl" if "nccl" in backends else backends[0],  # PyTorch passes it to `create_group`.
+            "device_id": None,  # A bound device makes PyTorch split groups through NCCL.
+        }
+        group, store = new_group(**given | own_arguments)
         if isinstance(group, LinkGroup):
             # Programs choose their tensors' device by `get_backend()`, so it keeps the name that they have given.
-            process_groups()[group] = named, store
+            record_backend(group, named, str(config))
+            if "gloo" in backends:  # Its constructor waits for all members.
+                group.barrier().wait()
         return group, store
 
-    vars(distributed_c10d).update({"rendezvous": rendezvous, NEW_GROUP_FUNCTION: new_link_group})
+    set_timeout = getattr(distributed_c10d, SET_TIMEOUT_FUNCTION)
+
+    @functools.wraps(set_timeout)
+    def set_link_timeout(timeout: timedelta, group: Any = None) -> None:
+        chosen = dist.group.WORLD if group is None else group
+        if isinstance(chosen, LinkGroup):
+            chosen.set_timeout(timeout)
+        else:
+            set_timeout(timeout, group)
+
+    replacements = {
+        "rendezvous": rendezvous,
+        NEW_GROUP_FUNCTION: new_link_group,
+        SET_TIMEOUT_FUNCTION: set_link_timeout,
+    }
+    vars(distributed_c10d).update(replacements)
 
 
 def _named_place(url: str, rank: int, world_size: int) -> tuple[int, int]:

@@ -1,31 +1,89 @@
-"""PyTorch's `ProcessGroup` interface, in terms of `collectives.py`."""
+"""The collective methods of PyTorch's `ProcessGroup`, in terms of `collectives.py`."""
 
 # mypy: disable-error-code="override, assignment"
 # PyTorch's stubs list overloads that only its C++ class has.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NoReturn
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from paceline.distributed import collectives
 from paceline.distributed.collectives import Collective, CollectiveError, unsupported
-from paceline.distributed.runner import Members, Runner
-from paceline.distributed.work import Work, never_compiled
+from paceline.distributed.work import never_compiled
 
 BACKEND = "paceline"
+
+
+@dataclass
+class Options:
+    """A call's arguments other than its tensors and sizes. A `timeout` that is not positive means the group's."""
+
+    root: int = 0
+    op: Any = dist.ReduceOp.SUM
+    timeout: timedelta = timedelta()
+
+    def take(self, argument: Any) -> None:
+        """Accept one of the three, or one of PyTorch's objects that hold them, such as `ReduceOptions`."""
+        if isinstance(argument, timedelta):
+            self.timeout = argument
+        elif isinstance(argument, dist.ReduceOp | dist.ReduceOp.RedOpType):
+            self.op = argument
+        elif hasattr(argument, "timeout"):
+            self.root = getattr(argument, "rootRank", self.root)
+            self.op = getattr(argument, "reduceOp", self.op)
+            self.timeout = argument.timeout
+        elif argument is not None:
+            self.root = int(argument)
+
+
+def overloaded(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a method accept all of PyTorch's signatures for it. It gets its tensors and sizes, and then `Options`."""
+
+    @functools.wraps(method)
+    def call(self: CollectiveGroup, *args: Any, **kwargs: Any) -> Any:
+        # The signatures use many names, but all have the outputs before the inputs, and the split sizes last.
+        names = sorted(kwargs, key=lambda name: ("split" in name, not name.startswith("output")))
+        operands = []
+        options = Options()
+        for argument in (*args, *(kwargs[name] for name in names)):
+            if isinstance(argument, Tensor | Sequence):
+                operands.append(argument)
+            else:
+                options.take(argument)
+        self.member(options.root)
+        return method(self, *operands, options=options)
+
+    return call
+
+
+def for_one_device(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Like `overloaded`, for a method whose long signature has a list entry for each device of a process.
+
+    PyTorch now has one device in each process. The method receives that entry, as in its short signature.
+    """
+
+    @functools.wraps(method)
+    def call(self: CollectiveGroup, *operands: Any, options: Options) -> Any:
+        if any(isinstance(each, Tensor) for each in operands):
+            return method(self, *operands, options)
+        if any(len(each) > 1 for each in operands):
+            raise unsupported(f"{method.__name__} with tensors of several devices", "make one call for each tensor")
+        return method(self, *(each[0] if each else [] for each in operands), options)
+
+    return overloaded(call)
 
 
 @never_compiled
 class CollectiveGroup(dist.ProcessGroup):
     """A process group with all collectives. A subclass implements `start`, which carries their messages.
 
-    PyTorch passes lists of tensors, which once had one for each device of a process. They now have one element.
     Methods that PyTorch has renamed exist under both names.
 
     Attributes:
@@ -37,8 +95,8 @@ class CollectiveGroup(dist.ProcessGroup):
     def __init__(self, rank: int, size: int) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
 
-    def start(self, collective: Collective, result: Sequence[Tensor], options: Any) -> Any:
-        """Begin a collective, and return a `Work` whose future gives `result`."""
+    def start(self, collective: Collective, result: Sequence[Tensor], options: Options) -> Any:
+        """Begin a collective, and return a `Work` whose future gives `result`. It ends after all earlier ones."""
         raise NotImplementedError
 
     def getBackendName(self) -> str:
@@ -46,96 +104,109 @@ class CollectiveGroup(dist.ProcessGroup):
 
     # Reductions -------------------------------------------------------------------------------------------------------
 
-    def allreduce(self, tensors: Any, opts: Any = None, op: Any = None) -> Any:
-        tensors = _as_list(tensors)
-        collective = collectives.all_reduce(tensors, _reduce_op(opts or op), self.size(), self.may_slice)
-        return self.start(collective, tensors, opts)
+    @for_one_device
+    def allreduce(self, tensor: Tensor, options: Options) -> Any:
+        collective = collectives.all_reduce([tensor], options.op, self.size(), self.may_slice)
+        return self.start(collective, [tensor], options)
 
-    allreduce_coalesced = allreduce
+    @overloaded
+    def allreduce_coalesced(self, tensors: Sequence[Tensor], options: Options) -> Any:
+        def all_reduce(own: Sequence[Tensor], _: Sequence[Tensor]) -> Collective:
+            return collectives.all_reduce(own, options.op, self.size(), self.may_slice)
 
-    def reduce(self, tensors: Any, opts: Any) -> Any:
-        collective = collectives.reduce(tensors[0], opts.reduceOp, self._root(opts), self.rank(), self.size())
-        return self.start(collective, tensors, opts)
+        return self._start_for_each_dtype(all_reduce, tensors, tensors, options)
 
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
-        by_rank = [[each] for each in self._one_for_each_rank("reduce_scatter", inputs[0])]
-        return self.start(collectives.reduce_scatter(outputs, by_rank, _reduce_op(opts)), outputs, opts)
+    @for_one_device
+    def reduce(self, tensor: Tensor, options: Options) -> Any:
+        collective = collectives.reduce(tensor, options.op, options.root, self.rank(), self.size())
+        return self.start(collective, [tensor], options)
 
-    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
-        return self.reduce_scatter_single_coalesced([output], [tensor], opts)
+    @for_one_device
+    def reduce_scatter(self, output: Tensor, inputs: Sequence[Tensor], options: Options) -> Any:
+        by_rank = [[each] for each in self._one_for_each_rank("reduce_scatter", inputs)]
+        return self.start(collectives.reduce_scatter([output], by_rank, options.op), [output], options)
 
-    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+    @overloaded
+    def reduce_scatter_single(self, output: Tensor, tensor: Tensor, options: Options) -> Any:
+        return self.start(self._reduce_scatter([output], [tensor], options.op), [output], options)
+
+    @overloaded
+    def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, options: Options) -> Any:
+        reduce_scatter = functools.partial(self._reduce_scatter, op=options.op)
+        return self._start_for_each_dtype(reduce_scatter, outputs, inputs, options)
+
+    def _reduce_scatter(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], op: Any) -> Collective:
         pairs = zip(inputs, outputs, strict=True)
-        slices = [self._slices("reduce_scatter", whole.contiguous(), part) for whole, part in pairs]
-        by_rank = list(zip(*slices, strict=True))
-        return self.start(collectives.reduce_scatter(outputs, by_rank, _reduce_op(opts)), outputs, opts)
+        slices = [self._slices("reduce_scatter", whole, part) for whole, part in pairs]
+        return collectives.reduce_scatter(outputs, list(zip(*slices, strict=True)), op)
 
     _reduce_scatter_base = reduce_scatter_single
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     # Copies -----------------------------------------------------------------------------------------------------------
 
-    def broadcast(self, tensors: Any, opts: Any = None, root: int = 0) -> Any:
-        tensors = _as_list(tensors)
-        collective = collectives.broadcast(tensors[0], self._root(opts or root), self.rank(), self.size())
-        return self.start(collective, tensors, opts)
+    @for_one_device
+    def broadcast(self, tensor: Tensor, options: Options) -> Any:
+        return self.start(collectives.broadcast(tensor, options.root, self.rank(), self.size()), [tensor], options)
 
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
-        own_outputs = outputs if isinstance(inputs, Tensor) else outputs[0]
-        by_rank = [[each] for each in self._one_for_each_rank("all_gather", own_outputs)]
-        return self.start(collectives.all_gather(by_rank, _as_list(inputs)), own_outputs, opts)
+    @for_one_device
+    def allgather(self, outputs: Sequence[Tensor], tensor: Tensor, options: Options) -> Any:
+        by_rank = [[each] for each in self._one_for_each_rank("all_gather", outputs)]
+        return self.start(collectives.all_gather(by_rank, [tensor]), outputs, options)
 
-    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+    @overloaded
+    def allgather_coalesced(self, outputs: Any, inputs: Sequence[Tensor], options: Options) -> Any:
         collective = collectives.all_gather(self._one_for_each_rank("all_gather_coalesced", outputs), inputs)
-        return self.start(collective, collective.outputs, opts)
+        return self.start(collective, collective.outputs, options)
 
-    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
-        return self.all_gather_single_coalesced([output], [tensor], opts)
+    @overloaded
+    def all_gather_single(self, output: Tensor, tensor: Tensor, options: Options) -> Any:
+        return self.start(self._all_gather([output], [tensor]), [output], options)
 
-    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+    @overloaded
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, options: Options) -> Any:
+        return self._start_for_each_dtype(self._all_gather, outputs, inputs, options)
+
+    def _all_gather(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> Collective:
         slices = [self._slices("all_gather", whole, part) for whole, part in zip(outputs, inputs, strict=True)]
-        return self.start(collectives.all_gather(list(zip(*slices, strict=True)), inputs), outputs, opts)
+        return collectives.all_gather(list(zip(*slices, strict=True)), inputs)
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
 
-    def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        root = self._root(opts)
-        own_outputs = self._one_for_each_rank("gather", outputs[0]) if self.rank() == root else []
-        return self.start(collectives.gather(own_outputs, inputs[0], root, self.size()), own_outputs, opts)
+    @for_one_device
+    def gather(self, outputs: Sequence[Tensor], tensor: Tensor, options: Options) -> Any:
+        own_outputs = self._one_for_each_rank("gather", outputs) if self.rank() == options.root else []
+        return self.start(collectives.gather(own_outputs, tensor, options.root, self.size()), own_outputs, options)
 
-    def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
-        root = self._root(opts)
-        own_inputs = self._one_for_each_rank("scatter", inputs[0]) if self.rank() == root else []
-        return self.start(collectives.scatter(outputs[0], own_inputs, root, self.size()), outputs, opts)
+    @for_one_device
+    def scatter(self, output: Tensor, inputs: Sequence[Tensor], options: Options) -> Any:
+        own_inputs = self._one_for_each_rank("scatter", inputs) if self.rank() == options.root else []
+        return self.start(collectives.scatter(output, own_inputs, options.root, self.size()), [output], options)
 
-    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+    @overloaded
+    def alltoall(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor], options: Options) -> Any:
         for tensors in outputs, inputs:
             self._one_for_each_rank("all_to_all", tensors)
-        return self.start(collectives.all_to_all(outputs, inputs), outputs, opts)
+        return self.start(collectives.all_to_all(outputs, inputs), outputs, options)
 
+    @overloaded
     def all_to_all_single(
-        self, output: Tensor, tensor: Tensor, output_rows: list[int], input_rows: list[int], opts: Any = None
+        self, output: Tensor, tensor: Tensor, output_rows: list[int], input_rows: list[int], options: Options
     ) -> Any:
         collective = collectives.all_to_all(self._rows(output, output_rows), self._rows(tensor, input_rows))
-        return self.start(collective, [output], opts)
+        return self.start(collective, [output], options)
 
     alltoall_base = all_to_all_single
 
-    def barrier(self, opts: Any = None) -> Any:
-        return self.start(collectives.barrier(self.size()), [], opts)
+    @overloaded
+    def barrier(self, options: Options) -> Any:
+        return self.start(collectives.barrier(self.size()), [], options)
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """Every timeout of this backend names the missing ranks."""
-        options = dist.BarrierOptions()
-        if timeout is not None:
-            options.timeout = timeout
-        self.barrier(options).wait()
+        self.barrier(timeout).wait()
 
     # What it lacks ----------------------------------------------------------------------------------------------------
-
-    def _get_backend(self, device: torch.device) -> NoReturn:
-        raise unsupported("_get_backend(), which exposes NCCL or Gloo", "use the functions of torch.distributed")
 
     def split_group(self, *_: Any, **__: Any) -> NoReturn:
         raise unsupported("split_group()", "use new_group()")
@@ -145,11 +216,22 @@ class CollectiveGroup(dist.ProcessGroup):
 
     # Arguments --------------------------------------------------------------------------------------------------------
 
-    def _root(self, opts: Any) -> int:
-        root = int(getattr(opts, "rootRank", opts))
-        if not 0 <= root < self.size():
-            raise CollectiveError(f"rank {root} is not in the group", f"give 0 to {self.size() - 1}")
-        return root
+    def member(self, rank: int) -> int:
+        """Return a rank of the group. Raises CollectiveError for any other number."""
+        if not 0 <= rank < self.size():
+            raise CollectiveError(f"rank {rank} is not in the group", f"give 0 to {self.size() - 1}")
+        return rank
+
+    def _start_for_each_dtype(
+        self, make: Callable[..., Collective], outputs: Sequence[Tensor], inputs: Sequence[Tensor], options: Options
+    ) -> Any:
+        """Start a coalesced call as one collective for each dtype. The work of the last covers the earlier ones."""
+        by_dtype: dict[Any, list[tuple[Tensor, Tensor]]] = {}
+        for output, tensor in zip(outputs, inputs, strict=True):
+            by_dtype.setdefault(tensor.dtype, []).append((output, tensor))
+        parts = [make(*zip(*pairs, strict=True)) for pairs in by_dtype.values()]
+        works = [self.start(each, outputs, options) for each in parts]
+        return works[-1] if works else self.barrier()
 
     def _one_for_each_rank(self, name: str, tensors: Sequence[Any]) -> Sequence[Any]:
         if len(tensors) != self.size():
@@ -173,84 +255,4 @@ class CollectiveGroup(dist.ProcessGroup):
         if len(rows) != self.size() or sum(rows) != len(tensor):
             what = f"torch.distributed cannot divide {len(tensor)} rows among {self.size()} ranks as {rows}"
             raise CollectiveError(what, "give one split size for each rank, which add up to the rows")
-        return tensor.detach().split(rows)
-
-
-@never_compiled
-class LinkGroup(CollectiveGroup):
-    """A process group whose calls are asynchronous, and travel over a `Runner`'s links.
-
-    Args:
-        name: PyTorch's name for the group, which all its ranks share.
-        ranks: The global ranks of its members, in the group's order.
-    """
-
-    def __init__(self, runner: Runner, name: str, ranks: Sequence[int], timeout: timedelta) -> None:
-        super().__init__(ranks.index(runner.rank), len(ranks))
-        self._runner = runner
-        self._members = Members(name, tuple(ranks))
-        self._timeout = timeout
-        self._coalesced: list[Work] | None = None
-
-    @property
-    def group_name(self) -> str:
-        """PyTorch would ask a C++ backend, of which this group has none."""
-        return self._members.name
-
-    @property
-    def _device_types(self) -> list[torch.device]:
-        """As for `group_name`. PyTorch sends objects and asynchronous checkpoints only if the CPU is among them."""
-        return [torch.device(kind) for kind in dist.Backend.backend_capability.get(BACKEND, ["cpu"])]
-
-    def start(self, collective: Collective, result: Sequence[Tensor], options: Any) -> Work:
-        own_timeout = getattr(options, "timeout", timedelta())  # It is negative unless the caller has set it.
-        timeout = own_timeout if own_timeout > timedelta() else self._timeout
-        return self._noted(self._runner.start(self._members, collective, list(result), timeout.total_seconds()))
-
-    def send(self, tensors: Any, dstRank: int, tag: int = 0) -> Work:
-        return self._noted(self._runner.send(self._members, tensors[0], self._root(dstRank), tag))
-
-    def recv(self, tensors: Any, srcRank: int, tag: int = 0) -> Work:
-        return self._receive(tensors[0], self._root(srcRank), tag)
-
-    def recv_anysource(self, tensors: Any, tag: int = 0) -> Work:
-        return self._receive(tensors[0], None, tag)
-
-    def _receive(self, tensor: Tensor, source: int | None, tag: int) -> Work:
-        return self._noted(self._runner.receive(self._members, tensor, source, tag, self._timeout.total_seconds()))
-
-    def set_timeout(self, timeout: timedelta) -> None:
-        self._timeout = timeout
-
-    def shutdown(self) -> None:
-        """The program may end without Python's exit handlers, so its last messages must leave now."""
-        self._runner.flush()
-
-    def abort(self) -> None:
-        self._runner.fail_group(self._members, CollectiveError("the process group was aborted"))
-
-    # Coalescing saves NCCL's kernel launches. Here the calls start as usual, and the block's end waits for them.
-
-    def _start_coalescing(self, device: torch.device) -> None:
-        self._coalesced = []
-
-    def _end_coalescing(self, device: torch.device) -> Work | None:
-        works = self._coalesced or []
-        self._coalesced = None
-        for work in works:
-            work.wait()
-        return works[-1] if works else None
-
-    def _noted(self, work: Work) -> Work:
-        if self._coalesced is not None:
-            self._coalesced.append(work)
-        return work
-
-
-def _as_list(tensors: Tensor | Sequence[Tensor]) -> Sequence[Tensor]:
-    return [tensors] if isinstance(tensors, Tensor) else tensors
-
-
-def _reduce_op(opts: Any) -> Any:
-    """Accept an options object, a `ReduceOp` or None."""
-    return dist.ReduceOp.SUM if opts is None else getattr(opts, "reduceOp", opts)
+        return tensor.detach().split(list(rows))

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import queue
 from collections.abc import Callable, Sequence
@@ -13,16 +14,22 @@ from typing import Any
 import msgspec
 import torch.distributed as dist
 
+from paceline.distributed.runner import TICK_S
 from paceline.model.tensor_bytes import Bytes
 from paceline.protocol import messages as m
 
 
 class LinkStore(dist.Store):
-    """Sends each call to the run's hub with `post`, and waits until `deliver` gets the reply."""
+    """Sends each call to the run's hub with `post`, and waits until `deliver` gets the reply.
 
-    def __init__(self, post: Callable[[bytes], object]) -> None:
+    Args:
+        now_s: Reads the clock of the program's timeouts.
+    """
+
+    def __init__(self, post: Callable[[bytes], object], now_s: Callable[[], float]) -> None:
         super().__init__()
         self._post = post
+        self._now_s = now_s
         self._numbers = itertools.count()
         self._replies: dict[int, queue.SimpleQueue[m.StoreReply]] = {}
 
@@ -73,14 +80,23 @@ class LinkStore(dist.Store):
         waiting = self._replies[request.number] = queue.SimpleQueue()
         self._post(msgspec.msgpack.encode(request))
         try:
-            reply = waiting.get(timeout=timeout_s or None)
-        except queue.Empty:
-            raise dist.DistStoreError(f"the store's {method}({list(keys)}) has waited {timeout_s:g} s") from None
+            reply = self._await(waiting, timeout_s)
         finally:
             del self._replies[request.number]
+        if reply is None:
+            self._post(msgspec.msgpack.encode(m.StoreRequest(request.number, "cancel")))
+            raise dist.DistStoreError(f"the store's {method}({list(keys)}) has reached its timeout of {timeout_s:g} s")
         if reply.error:
             raise dist.DistStoreError(reply.error)
         return reply
+
+    def _await(self, waiting: queue.SimpleQueue[m.StoreReply], timeout_s: float) -> m.StoreReply | None:
+        """As in PyTorch's stores, a timeout of zero means none."""
+        deadline_s = self._now_s() + timeout_s + TICK_S
+        while not timeout_s or self._now_s() < deadline_s:
+            with contextlib.suppress(queue.Empty):
+                return waiting.get(timeout=TICK_S)
+        return None
 
 
 def _as_bytes(value: str | bytes) -> bytes:

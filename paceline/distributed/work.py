@@ -1,4 +1,4 @@
-"""The `Work` and `Future` objects through which a caller follows an asynchronous call."""
+"""The `Work` and `Future` objects through which a caller follows an asynchronous call, and the order of such calls."""
 
 # mypy: disable-error-code="override"
 
@@ -35,23 +35,38 @@ def never_compiled(cls: Class) -> Class:
     return cls
 
 
-@dataclass(frozen=True)
-class CallSequence:
-    """Numbers the collectives of one group that the program, or one of its callbacks, starts.
+@dataclass(eq=False)
+class Outcome:
+    """How far a call has come. It holds no tensor, so a later call may keep it.
 
-    Ranks match their calls by these keys. A callback of `Future.then` runs whenever its collective happens to end, so
-    its own collectives, such as PowerSGD's, would otherwise have another place in the order on each rank.
+    Attributes:
+        is_written: Is set once the call has written its outputs, or has failed.
+        is_done: Is set once the callbacks of its future have run too.
+    """
+
+    is_written: threading.Event = field(default_factory=threading.Event)
+    is_done: threading.Event = field(default_factory=threading.Event)
+    error: Exception | None = None
+
+
+@dataclass(eq=False)
+class CallSequence:
+    """Orders the collectives of one group that the program starts, or that the callbacks of one call start.
+
+    Ranks match their calls by its keys. A future's callback runs whenever its collective happens to end, so its own
+    collectives, such as PowerSGD's, would otherwise have another place in the order on each rank.
+
+    Attributes:
+        last: The outcome of its latest call. The next one ends after that, as on NCCL's stream.
     """
 
     group: str
     prefix: str = ""
+    last: Outcome | None = None
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def next_key(self) -> str:
         return f"{self.prefix}{next(self._numbers)}"
-
-    def next_branch(self) -> CallSequence:
-        return CallSequence(self.group, f"{self.next_key()}.")
 
 
 callback_sequence: ContextVar[CallSequence | None] = ContextVar("callback_sequence", default=None)
@@ -60,7 +75,7 @@ callback_sequence: ContextVar[CallSequence | None] = ContextVar("callback_sequen
 
 @never_compiled
 class Future(torch.futures.Future[Any]):
-    """A future that gives each callback of `then` a `CallSequence` of its own."""
+    """A future whose callbacks, and those of the futures that follow it, number their collectives in `callbacks`."""
 
     def __init__(self, callbacks: CallSequence, on_wait: Callable[[], None]) -> None:
         super().__init__()
@@ -71,20 +86,28 @@ class Future(torch.futures.Future[Any]):
         self._on_wait()
         return super().wait()
 
-    def then(self, callback: Callable[[Any], Any]) -> Future:
-        sequence = self._callbacks.next_branch()
-        following = Future(self._callbacks.next_branch(), self._on_wait)
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        sequence = self._callbacks
 
         def run(done: Any) -> None:
             token = callback_sequence.set(sequence)
             try:
+                callback(done)
+            finally:
+                callback_sequence.reset(token)
+
+        super().add_done_callback(run)
+
+    def then(self, callback: Callable[[Any], Any]) -> Future:
+        following = Future(self._callbacks, self._on_wait)
+
+        def run(done: Any) -> None:
+            try:
                 value = callback(done)
             except Exception as error:
                 following.fail(error)
-                return
-            finally:
-                callback_sequence.reset(token)
-            following.set_result(value)
+            else:
+                following.set_result(value)
 
         self.add_done_callback(run)
         return following
@@ -107,8 +130,8 @@ class Work(dist.Work):
 
     Args:
         result: The tensors that its future gives.
-        callbacks: Names the callbacks of its future.
-        on_wait: Is called when the program begins to wait for it.
+        callbacks: Orders the collectives of its future's callbacks.
+        on_wait: Is called when the program begins to wait for it without a timeout of its own.
 
     Attributes:
         source: For a receive, the sender's rank in the group.
@@ -117,45 +140,50 @@ class Work(dist.Work):
     def __init__(self, result: list[Tensor], callbacks: CallSequence, on_wait: Callable[[], None]) -> None:
         super().__init__()
         self.source = -1
+        self.outcome = Outcome()
+        self.future = Future(callbacks, on_wait)
         self._result = result
         self._on_wait = on_wait
-        self._future = Future(callbacks, on_wait)
-        self._error: Exception | None = None
-        self._is_done = threading.Event()
 
     def finish(self, error: Exception | None) -> None:
-        """Wake those who wait, and run the future's callbacks, which may block."""
-        self._error = error
-        self._is_done.set()
+        """Run the future's callbacks, which may block. As with Gloo and NCCL, `wait` returns only after them."""
+        self.outcome.error = error
+        self.outcome.is_written.set()
         if error is None:
-            self._future.set_result(self._result)
+            self.future.set_result(self._result)
         else:
-            self._future.fail(error)
+            self.future.fail(error)
+        self.outcome.is_done.set()
+
+    @property
+    def _end(self) -> threading.Event:
+        """The event that ends this thread's wait. A callback cannot wait for the callbacks."""
+        return self.outcome.is_done if callback_sequence.get() is None else self.outcome.is_written
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block the host until the outputs are written. The runner enforces the group's timeout."""
+        """Block the host until the call has ended. The runner enforces the group's timeout."""
         timeout_s = timeout.total_seconds() if timeout is not None and timeout > timedelta() else None
         if timeout_s is None:
             self._on_wait()
-        if not self._is_done.wait(timeout_s):
-            raise CollectiveError(f"a call of torch.distributed has not ended within {timeout_s:g} s")
-        if self._error is not None:
-            raise self._error
+        if not self._end.wait(timeout_s):
+            raise CollectiveError(f"a call of torch.distributed has timed out after {timeout_s:g} s")
+        if self.outcome.error is not None:
+            raise self.outcome.error
         return True
 
     def get_future(self) -> Future:
-        if is_in_backward_pass():  # DDP waits for its futures in C++ code, right after the pass.
+        if is_in_backward():  # DDP waits for its futures in C++ code, right after the pass.
             queue_callback(self._on_wait)
-        return self._future
+        return self.future
 
     def is_completed(self) -> bool:
-        return self._is_done.is_set()
+        return self._end.is_set()
 
     def is_success(self) -> bool:
-        return self._error is None
+        return self.outcome.error is None
 
     def exception(self) -> Exception | None:
-        return self._error
+        return self.outcome.error
 
     def result(self) -> list[Tensor]:
         return self._result
@@ -168,8 +196,3 @@ class Work(dist.Work):
 
     _source_rank = source_rank
     block_current_stream = synchronize
-
-
-def is_in_backward_pass() -> bool:
-    """Return whether autograd has called the current code."""
-    return is_in_backward()

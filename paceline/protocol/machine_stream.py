@@ -29,6 +29,7 @@ class MachineStream:
 
     Attributes:
         queued_bytes: The bytes that the other end has not acknowledged, whether or not they were sent.
+        received_parts: The number of segments so far that have not completed their message.
 
     >>> near, far = MachineStream(0, 1), MachineStream(1, 0)
     >>> near.push("loss", b"1.5")
@@ -40,6 +41,7 @@ class MachineStream:
 
     def __init__(self, source: int, target: int) -> None:
         self.queued_bytes = 0
+        self.received_parts = 0
         self._source, self._target = source, target
         self._unsent: deque[Piece] = deque()
         self._sent: deque[Piece] = deque()
@@ -97,6 +99,7 @@ class MachineStream:
         self._received += 1
         self._parts.append(payload)
         if segment.more:
+            self.received_parts += 1
             return None
         message = bytearray().join(self._parts) if len(self._parts) > 1 else bytes(payload)
         self._parts = []

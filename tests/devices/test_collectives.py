@@ -18,6 +18,22 @@ def test_a_call_gives_what_gloo_gives_on_the_cpu(name, case):
     fake_device.books.check()
 
 
+def test_background_threads_use_the_device_of_their_call(monkeypatch):
+    kind = fake_device.install().type
+    module = torch.get_device_module(kind)
+    monkeypatch.setattr(module, "count", 3)
+    entered_on = []
+    stream = module.stream
+    # CUDA's context returns to the thread's device when it ends, and thereby starts that device.
+    monkeypatch.setattr(module, "stream", lambda each: entered_on.append(module.current_device()) or stream(each))
+
+    first, second = World(2).groups
+    work = first.allreduce(torch.ones(3, device=f"{kind}:2"))
+    in_callback = work.get_future().then(lambda _: module.current_device())
+    second.allreduce(torch.ones(3)).wait()
+    assert (entered_on, in_callback.wait()) == ([2], 2)
+
+
 def test_a_rank_on_a_side_stream_sums_with_a_rank_on_the_cpu():
     def add(group):
         with fake_device.Stream():

@@ -79,6 +79,10 @@ class Rank:
     def call(self, function, *args, **kwargs):
         work = function(*args, **kwargs, group=self.group, async_op=self.case.is_async)
         if self.case.is_async:
+            self.wait(work)
+
+    def wait(self, *works):
+        for work in works:
             work.wait()
 
     def all_reduce(self):
@@ -88,7 +92,7 @@ class Rank:
     def all_reduce_coalesced(self):
         options = dist.AllreduceCoalescedOptions()
         options.reduceOp = self.operation
-        self.group.allreduce_coalesced(tensors := [self.tensor(), self.tensor(2)], options).wait()
+        self.wait(self.group.allreduce_coalesced(tensors := [self.tensor(), self.tensor(2)], options))
         return tensors
 
     def reduce(self):
@@ -144,12 +148,11 @@ class Rank:
         outputs = [self.tensor(), self.tensor()]
         works = [self.group.send([inputs[tag]], (self.rank + 1) % ranks, tag) for tag in (0, 1)]
         works += [self.group.recv([outputs[tag]], (self.rank - 1) % ranks, tag) for tag in (1, 0)]
-        for work in works:
-            work.wait()
+        self.wait(*works)
         return outputs
 
 
-CALLS = [name for name in vars(Rank) if name not in ("tensor", "tensors", "call") and not name.startswith("_")]
+CALLS = [name for name in vars(Rank) if name not in ("tensor", "tensors", "call", "wait") and not name.startswith("_")]
 
 
 def compare(name, case, device="cpu"):

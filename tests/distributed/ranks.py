@@ -1,13 +1,15 @@
 """Ranks as threads: with paceline's backend on links in memory, or with real Gloo."""
 
 import functools
+import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 
-from paceline.distributed.process_group import LinkGroup
+from paceline.distributed.link_group import LinkGroup
 from paceline.distributed.runner import Runner
 
 TIMEOUT = timedelta(seconds=60)
@@ -39,19 +41,35 @@ class MemoryLinks:
         pass
 
 
+class JitteryLinks(MemoryLinks):
+    """Delivers to each peer in order, from a thread that is sometimes late."""
+
+    def __init__(self, rank, runners):
+        super().__init__(rank, runners)
+        self._threads = {}
+
+    def post(self, peer, topic, payload):
+        self._threads.setdefault(peer, ThreadPoolExecutor(1)).submit(self._deliver, peer, topic, bytes(payload))
+
+    def _deliver(self, peer, topic, payload):
+        time.sleep(random.choice([0, 0, 0, 0.002]))
+        super().post(peer, topic, payload)
+
+
 class World:
-    def __init__(self, size):
+    def __init__(self, size, links=MemoryLinks):
         self.runners = []
-        self.links = [MemoryLinks(rank, self.runners) for rank in range(size)]
+        self.links = [links(rank, self.runners) for rank in range(size)]
         self.runners += [Runner(rank, links) for rank, links in enumerate(self.links)]
         self.groups = self.new_group("0", range(size))
 
     def new_group(self, name, ranks):
-        return [LinkGroup(self.runners[rank], name, ranks, TIMEOUT) for rank in ranks]
+        runners = [self.runners[rank] for rank in ranks]
+        return [LinkGroup(each, each.new_group(name, ranks, "gloo"), dist.HashStore(), TIMEOUT) for each in runners]
 
 
 @functools.cache
-def gloo_groups(size):
+def gloo_groups(size, name=""):
     store = dist.HashStore()
 
     def connect(rank):

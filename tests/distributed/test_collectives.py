@@ -23,6 +23,40 @@ def test_a_call_gives_what_gloo_gives(name, case):
     compare(name, case)
 
 
+MINUTE = timedelta(minutes=1)
+SIGNATURES = {
+    "broadcast": lambda g, x, xs: g.broadcast(x, 1),
+    "broadcast, named": lambda g, x, xs: g.broadcast(root=1, timeout=MINUTE, tensor=x),
+    "broadcast of a list": lambda g, x, xs: g.broadcast([x]),
+    "allreduce": lambda g, x, xs: g.allreduce(x, dist.ReduceOp.PRODUCT, MINUTE),
+    "allreduce of a list": lambda g, x, xs: g.allreduce(tensors=(x,), op=dist.ReduceOp(dist.ReduceOp.MAX)),
+    "reduce": lambda g, x, xs: g.reduce(x, 1, dist.ReduceOp.MIN),
+    "allgather": lambda g, x, xs: g.allgather(input_tensor=x, output_tensors=xs, timeout=MINUTE),
+    "allgather of lists": lambda g, x, xs: g.allgather([xs], [x]),
+    "gather": lambda g, x, xs: g.gather(xs if g.rank() else [], x, 1),
+    "gather of lists": lambda g, x, xs: g.gather([] if g.rank() else [xs], [x]),
+    "scatter": lambda g, x, xs: g.scatter(x, xs if g.rank() else [], root=1),
+    "reduce_scatter": lambda g, x, xs: g.reduce_scatter(input=xs, output=x, op=dist.ReduceOp.MAX),
+    "alltoall_base": lambda g, x, xs: g.alltoall_base(
+        x, input_split_sizes=[1, 1], output_split_sizes=[1, 1], input=xs[0], timeout=MINUTE
+    ),
+    "two dtypes": lambda g, x, xs: g.allgather_into_tensor_coalesced([x, xs[0].view(torch.int32)], [
+        xs[1][:1], xs[1][1:].view(torch.int32)
+    ]),
+    "barrier": lambda g, x, xs: g.barrier(timeout=MINUTE),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", SIGNATURES)
+def test_each_signature_of_the_groups_methods_gives_what_gloo_gives(name):
+    def call(group):
+        one, *each = torch.arange(6.0).view(3, 2) + 10 * group.rank()
+        SIGNATURES[name](group, one, each).wait()
+        return [] if name == "reduce" and not group.rank() else [one, *each]  # Gloo leaves partial results there.
+
+    torch.testing.assert_close(on_each(call, World(2).groups), on_each(call, gloo_groups(2)), rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("numel", [5, 100_000])
 def test_all_ranks_get_the_bits_of_the_sum_in_rank_order(numel):
     terms = torch.randn(3, numel)
@@ -99,7 +133,7 @@ def test_collectives_in_callbacks_match_whenever_the_callbacks_run():
     work, early = start(world.groups[1])
     # Had rank 1's call ended before `then`, its callback would run in this thread, and wait for the held link for ever.
     world.links[0].release()
-    work.wait()
+    work.outcome.is_written.wait()
     while len(world.links[1].held) < 2:  # Its callback has made its call.
         pass
     second.append(dist.all_reduce(torch.full([1], 3.0), group=world.groups[1], async_op=True))
@@ -159,8 +193,10 @@ def test_ranks_in_different_collectives_both_get_an_error_that_names_both(other,
             work.wait()
 
 
-def test_a_receive_of_another_size_names_the_send():
+def test_a_receive_may_have_room_to_spare_and_otherwise_names_the_send():
     first, second = World(2).groups
+    first.send([torch.ones(1)], 1, 0)
+    assert second.recv([torch.zeros(2)], 0, 0).get_future().wait()[0].tolist() == [1, 0]
     first.send([torch.ones(3)], 1, 0)
     with pytest.raises(CollectiveError, match=r"rank 0 calls send of 3 .* rank 1 calls recv of 2 "):
         second.recv([torch.ones(2)], 0, 0).wait()
@@ -192,7 +228,7 @@ def test_a_timeout_names_the_missing_rank_and_spares_a_receive_that_nobody_waits
     world.runners[0].pass_time(4)
     assert not works[0].is_completed()
     world.runners[0].pass_time(1000)
-    with pytest.raises(CollectiveError, match="rank 0 has waited 5 s for rank 2 at barrier"):
+    with pytest.raises(CollectiveError, match=r"rank 0 has timed out after 5 s at barrier .*, waiting for rank 2"):
         works[0].wait()
     assert not receive.is_completed()
 
@@ -211,7 +247,8 @@ def test_a_lost_run_fails_waiting_and_later_calls():
     [
         (lambda group: dist.all_reduce(torch.ones(1), dist._make_nccl_premul_sum(2.0), group), "PREMUL_SUM"),
         (lambda group: dist.broadcast(torch.ones(1).to_sparse(), group=group, group_src=0), "sparse tensors"),
-        (lambda group: group._get_backend(torch.device("cpu")), "_get_backend"),
+        (lambda group: group.allreduce([torch.ones(1), torch.ones(1)]), "allreduce with tensors of several devices"),
+        (lambda group: group.broadcast(torch.ones(1), 2), "rank 2 is not in the group"),
         (lambda group: dist.all_gather([torch.ones(1)], torch.ones(1), group), "a list of 1 in a group of 2"),
         (lambda group: dist.all_gather_single(torch.ones(3), torch.ones(1), group), r"\(3,\) and \(1,\)"),
     ],

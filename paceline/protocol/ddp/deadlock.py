@@ -9,7 +9,7 @@ from paceline.parallel.deadlock import DeadlockDetector, Traffic
 from paceline.protocol.messages.ddp import RankReport
 
 PATIENCE_S = 10.0
-"""Another thread of a program may still send while its main thread waits, so the state must last this long."""
+"""The ranks report at different moments, so the state must last this long."""
 
 
 class DeadlockWatch:
@@ -20,7 +20,10 @@ class DeadlockWatch:
         self._since_s = math.inf
 
     def check(self, reports: Mapping[int, RankReport], now_s: float) -> str:
-        """Return where each rank waits, if all have done so for `PATIENCE_S` with no message under way."""
+        """Return where each rank waits, if all have done so for `PATIENCE_S` with no message under way.
+
+        That is a deadlock unless one of them `may_go_on`.
+        """
         detector = DeadlockDetector()
         detector.stalled = {
             rank: Traffic(report.sent, report.received, _place(report))

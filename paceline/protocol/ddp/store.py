@@ -21,6 +21,9 @@ class KeyValueStore:
 
     def handle(self, rank: int, request: StoreRequest) -> list[tuple[int, StoreReply]]:
         """Return the replies that are due, each with its rank."""
+        if request.method == "cancel":  # The rank has stopped waiting.
+            self._waiting = [(at, each) for at, each in self._waiting if (at, each.number) != (rank, request.number)]
+            return []
         requests = [(rank, request), *self._waiting]
         self._waiting = []
         replies = []

@@ -81,6 +81,7 @@ class RankReport(Struct, frozen=True):
         call: The call for which it waits now, if any.
         group: The ranks of that call's process group.
         missing: Those whose messages the call still needs.
+        may_go_on: Whether the program could continue without them, in another thread or after a short timeout.
     """
 
     calls: int = 0
@@ -93,13 +94,14 @@ class RankReport(Struct, frozen=True):
     call: str = ""
     group: tuple[int, ...] = ()
     missing: tuple[int, ...] = ()
+    may_go_on: bool = False
 
 
-StoreMethod = Literal["set", "get", "add", "compare_set", "delete_key", "check", "wait", "list_keys"]
+StoreMethod = Literal["set", "get", "add", "compare_set", "delete_key", "check", "wait", "list_keys", "cancel"]
 
 
 class StoreRequest(Struct, frozen=True):
-    """A call of a `torch.distributed.Store`. The reply repeats its `number`."""
+    """A call of a `torch.distributed.Store`. The reply repeats its `number`, and so does a "cancel"."""
 
     number: int
     method: StoreMethod

@@ -12,13 +12,14 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from typing import NoReturn
 
 import msgspec
 
 from paceline import job as jobs
 from paceline.comm import transport
 from paceline.distributed import installation
-from paceline.distributed.runner import SAME_CALLS, Runner
+from paceline.distributed.runner import SAME_CALLS, TICK_S, Runner
 from paceline.distributed.store import LinkStore
 from paceline.errors import PacelineError, ScriptError, TimedOut, TrainError, by_name
 from paceline.exchange.client.reconnection import ATTEMPT_S
@@ -31,6 +32,9 @@ from paceline.runtime.program.channel import Channel
 from paceline.split_worker.machines.links import POLL_S, MachineLinks
 
 REPORT_S = 1.0
+
+LONGEST_TICK_S = 2.0
+"""A longer gap means that this process was suspended, which does not count towards the program's timeouts."""
 
 FLUSH = "flush"
 """On this topic, a rank asks another to acknowledge its messages now instead of at the next heartbeat."""
@@ -68,10 +72,22 @@ def prepare_rank() -> None:
         if connection is not None:
             connection.close()
 
+    exit_at_once = os._exit
+
+    @functools.wraps(exit_at_once)
+    def exit_after_sending(status: int) -> NoReturn:
+        # A call returns once this rank has its own result, while the others' may still be queued in this process.
+        try:
+            if status == 0 and (connection := connections.get(os.getpid())) is not None:
+                connection.leave()
+        finally:
+            exit_at_once(status)
+
     # A rank may load its model for minutes before it connects. The pause leaves a connection time for its last words.
     channel.end_with_supervisor(functools.partial(time.sleep, LAST_WORDS_S))
     installation.install(place.rank, job.workers, connect)
     atexit.register(at_exit)  # It runs after the program's own handlers, which may still make calls.
+    os._exit = exit_after_sending
 
 
 def _explain(raised: Exception, first_error: Exception | None) -> PacelineError:
@@ -99,6 +115,8 @@ class RankConnection:
         self._error: PacelineError | None = None
         self._has_answer = threading.Event()
         self._ticked_s = time.monotonic()
+        self._received_parts: dict[int, int] = {}
+        """Each stream's count at the last tick."""
 
         hello = m.MachineHello(
             secrets.token_hex(8), transport.host(), "", group=str(place.attempt), rank=place.rank, device=place.device
@@ -106,12 +124,13 @@ class RankConnection:
         sock = transport.connect_to_server(run.address, run.token, ATTEMPT_S)
         self._links = links = MachineLinks(job, sock, run.address, run.token, hello, str(channel.folder.parent))
         self.runner = Runner(place.rank, self)
-        self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE))
+        self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE), lambda: self.runner.now_s)
         links.on_message = self._on_message
         links.on_server = self._on_server
         links.on_lost = self._fail
         links.refused_s = math.inf  # This node's agent decides when the run has ended.
-        links.loop.call_every(REPORT_S, self._tick)
+        links.loop.call_every(TICK_S, self._tick)
+        links.loop.call_every(REPORT_S, self._report)
         links.start()
         channel.end_with_supervisor(self._report_lost_agent)
 
@@ -178,14 +197,15 @@ class RankConnection:
 
     def _tick(self) -> None:
         now_s = time.monotonic()
+        parts = {peer: stream.received_parts for peer, stream in self._links.streams.items()}
+        sending = [peer for peer in parts if parts[peer] != self._received_parts.get(peer, 0)]
         if not (self._links.is_offline or self._links.paused_s()):
-            self.runner.pass_time(min(now_s - self._ticked_s, 2 * REPORT_S))  # A suspend does not count either.
+            self.runner.pass_time(min(now_s - self._ticked_s, LONGEST_TICK_S), sending)
         self._ticked_s = now_s
-        if not self._links.is_offline:
-            self._report()
+        self._received_parts = parts
 
     def _report(self) -> None:
-        if self._links.roster is not None:
+        if self._links.roster is not None and not self._links.is_offline:
             self._links.post(m.SERVER, m.RANK_REPORT, msgspec.msgpack.encode(self.runner.report()))
 
     # The end ----------------------------------------------------------------------------------------------------------
@@ -198,12 +218,19 @@ class RankConnection:
             self._wait_until(lambda: self._links.streams[m.SERVER].is_flushed or time.monotonic() > deadline_s)
 
     def close(self) -> None:
-        """Leave the run. After an uncaught exception, which sets `sys.last_value`, nobody needs the last messages."""
-        if not hasattr(sys, "last_value"):
+        """Leave the run as Python exits. After an uncaught exception, nobody needs the last messages."""
+        has_failed = hasattr(sys, "last_value")
+        if not has_failed:
+            self.runner.finish()
+        self.runner.close(LAST_WORDS_S)
+        self.leave(flushes=not has_failed)
+
+    def leave(self, flushes: bool = True) -> None:
+        """Deliver the queued messages, and disconnect."""
+        if flushes:
             for peer in self._peers:
                 self.post(peer, LEAVING, b"")
             self.flush()
-        self.runner.close(LAST_WORDS_S)
         self._report()
         self._links.close()
         self._fail(ScriptError("the program calls torch.distributed after it has left its run"))

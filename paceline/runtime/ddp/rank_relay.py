@@ -15,7 +15,7 @@ from paceline.comm.transport import Link
 from paceline.errors import FrameError
 from paceline.job import Job
 from paceline.protocol import messages as m
-from paceline.protocol.ddp.deadlock import DeadlockWatch
+from paceline.protocol.ddp.deadlock import PATIENCE_S, DeadlockWatch
 from paceline.protocol.ddp.store import KeyValueStore
 from paceline.protocol.machine_stream import MachineStream
 from paceline.protocol.status import Status
@@ -39,7 +39,8 @@ class _World:
     """By rank, when its process said goodbye or exited."""
     ended: set[int] = field(default_factory=set)
     """The ranks whose end the others have been told."""
-    is_deadlocked: bool = False
+    standstill: str = ""
+    """Where all ranks were last seen to wait for each other."""
 
 
 class RankRelay:
@@ -201,7 +202,12 @@ class RankRelay:
         # The report of a rank that has lost its link may be out of date.
         is_current = all(world.ranks[rank].link is not None for rank in running)
         reports = {rank: world.reports.get(rank, m.RankReport()) for rank in running} if is_current else {}
-        if not world.is_deadlocked and (places := world.deadlocks.check(reports, time.monotonic())):
-            world.is_deadlocked = True
+        places = world.deadlocks.check(reports, time.monotonic())
+        if not places or places == world.standstill:
+            return
+        world.standstill = places
+        if any(each.may_go_on for each in reports.values()):
+            world.ranks[running[0]].send(m.Notice(f"all ranks have waited for {PATIENCE_S:g} s: {places}"))
+        else:
             for machine in world.ranks:
                 machine.post(m.DEADLOCK, places.encode())

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 
 from paceline.distributed.collectives import Collective
-from paceline.distributed.process_group import BACKEND, CollectiveGroup
+from paceline.distributed.process_group import BACKEND, CollectiveGroup, Options, for_one_device
 from paceline.errors import JobError, ScriptError
 from paceline.log import notice
 from paceline.model.tensor_bytes import as_bytes, from_bytes
@@ -63,7 +63,7 @@ class PeerGroup(CollectiveGroup):
         super().__init__(peers.rank, peers.world)
         self._peers = peers
 
-    def start(self, collective: Collective, result: Sequence[Tensor], options: Any) -> Any:
+    def start(self, collective: Collective, result: Sequence[Tensor], options: Options) -> Any:
         with contextlib.suppress(StopIteration):
             parts = next(collective.phases)
             while True:
@@ -72,9 +72,10 @@ class PeerGroup(CollectiveGroup):
                 parts = collective.phases.send(received)
         return _done(list(result))
 
-    def reduce(self, tensors: Any, opts: Any) -> Any:  # type: ignore[override]
+    @for_one_device
+    def reduce(self, tensor: Tensor, options: Options) -> Any:
         """Give all ranks the result, which costs nothing here."""
-        return self.allreduce(tensors, opts)
+        return self.allreduce(tensor, options.op)
 
     def _exchange(self, name: str, parts: Sequence[Tensor]) -> dict[int, Tensor]:
         if self.size() == 1:
