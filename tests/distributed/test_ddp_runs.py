@@ -119,6 +119,18 @@ def test_a_script_may_run_several_programs_whose_last_messages_arrive(folder):
     assert execute(folder, "paceline run --ddp --workers 2 -- sh both.sh").count("received 1.0") == 2
 
 
+def test_the_last_calls_of_a_rank_arrive_however_it_ends(folder):
+    command = "paceline run --ddp --workers 3 -- python faults.py ends_with_calls_under_way"
+    assert "received 1.0 3.0" in execute(folder, command)
+
+
+def test_ranks_that_wait_for_a_slow_thread_get_a_notice_and_go_on(folder):
+    with Terminal(folder, "paceline run --ddp --workers 2 -- python faults.py waits_for_a_thread") as run:
+        run.wait_for(lambda: "all ranks have waited" in run.output)
+        (folder / "go").touch()
+        assert re.search(r"rank 0 calls barrier .* rank 1 calls recv", run.expect_exit())
+
+
 def test_a_program_may_initialize_again_and_make_calls_at_its_exit(folder):
     assert execute(folder, "paceline run --ddp --workers 2 -- python faults.py starts_anew").count("at exit 2.0") == 2
 

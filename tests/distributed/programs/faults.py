@@ -4,6 +4,7 @@ import atexit
 import os
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -35,6 +36,37 @@ def differs():
 def uses_two_groups():
     groups = [dist.group.WORLD, dist.new_group()]
     dist.all_reduce(torch.ones(1), group=groups[RANK])
+
+
+def waits_for_a_thread():
+    """Both main threads wait, until the file `go` lets a thread of rank 0 send."""
+    data = dist.new_group()
+
+    def load():
+        while not Path("go").exists():
+            time.sleep(0.05)
+        dist.send(torch.ones(1), 1, group=data)
+
+    if RANK == 0:
+        threading.Thread(target=load).start()
+    else:
+        dist.recv(torch.zeros(1), 0, group=data)
+    dist.barrier()
+
+
+def ends_with_calls_under_way():
+    """Only rank 0 reads. Rank 1 leaves through `os._exit`, and rank 2 has not waited for its last sum."""
+    weights = torch.full([8_000_000], float(RANK))
+    pair = dist.new_group([0, 1])
+    work = dist.all_reduce(totals := torch.ones(2_000_000), async_op=True)
+    if RANK == 1:
+        work.wait()
+        dist.broadcast(weights, 1, pair)
+        os._exit(0)
+    if RANK == 0:
+        dist.broadcast(weights, 1, pair)
+        work.wait()
+        print("received", weights.min().item(), totals.min().item())
 
 
 def is_killed_once():

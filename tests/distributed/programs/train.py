@@ -3,13 +3,15 @@
 import argparse
 import os
 import random
+from datetime import timedelta
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.algorithms import Join
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook, powerSGD_hook
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
@@ -81,6 +83,51 @@ def with_uneven_inputs():
             optimizer.step()
             optimizer.zero_grad()
     return model.state_dict()
+
+
+def with_hooks_under_join():
+    """A rank that has no batch left runs the hook too, and rank 0 has none at all."""
+    hooks = [
+        (None, default_hooks.allreduce_hook),
+        (post_localSGD_hook.PostLocalSGDState(None, dist.new_group(), 1), post_localSGD_hook.post_localSGD_hook),
+    ]
+    results = []
+    for state, hook in hooks:
+        model = DistributedDataParallel(new_model(), bucket_cap_mb=0.01)
+        model.register_comm_hook(state, hook)
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.01)
+        with Join([model, optimizer]):
+            for _ in range(2 * dist.get_rank()):
+                model(torch.ones(1, 20)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        results.append(model.state_dict())
+    return results
+
+
+def with_questions_to_the_group():
+    rank, size = dist.get_rank(), dist.get_world_size()
+    group = dist.new_group(timeout=timedelta(seconds=30), group_desc="metrics")
+    assert (group.name(), group.group_desc, dist.group.WORLD.group_desc) == ("gloo", "metrics", "default_pg")
+    assert "cpu:gloo" in dist.get_backend_config(group)
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=70), group)
+    assert group._get_backend(torch.device("cpu")).options._timeout == timedelta(seconds=70)
+    before = group._get_sequence_number_for_group()
+    group.allreduce(torch.ones(1)).wait()
+    assert group._get_sequence_number_for_group() == before + 1
+
+    store = group.get_group_store()
+    store.multi_set([f"a{rank}", f"b{rank}"], ["1", "2"])
+    store.append("marks", "x")
+    store.add("count", rank)
+    dist.barrier(group)
+    assert store.multi_get(["a0", f"b{size - 1}"]) == [b"1", b"2"]
+    assert (store.get("marks"), store.add("count", 0)) == (b"x" * size, sum(range(size)))
+    assert not dist.group.WORLD.get_group_store().check(["marks"])
+    try:
+        store.wait(["never"], timedelta(milliseconds=50))
+    except dist.DistStoreError:
+        return torch.ones(1)
 
 
 def with_fsdp2():
