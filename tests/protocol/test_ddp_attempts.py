@@ -1,5 +1,6 @@
 """The hub's decisions for `--ddp`, on virtual time."""
 
+import itertools
 import random
 import signal
 
@@ -10,18 +11,19 @@ from paceline.errors import NoPlace, StopRequested, TrainError, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.ddp.attempts import Attempts
 from paceline.protocol.ddp.deadlock import PATIENCE_S, DeadlockWatch
+from paceline.protocol.ddp.placement import Placement
 
 RECONNECT_S = 100.0
 FAILURE = m.RankFailure("TrainError", "it has failed", "")
 
 
-def new_state(name, ranks=1):
-    return m.NodeState(name, name, ranks, m.PROTOCOL)
+def new_state(name, ranks=1, **others):
+    return m.NodeState(name, name, ranks, m.PROTOCOL, **others)
 
 
 def running_pair(max_restarts=0):
     states = [replace(new_state(name), attempt=0) for name in "ab"]
-    attempts = Attempts(new_state("a"), 2, max_restarts, RECONNECT_S, "id")
+    attempts = Attempts(new_state("a"), Placement(2), max_restarts, RECONNECT_S, "id")
     attempts.on_state(new_state("b"))
     attempts.decide(0)
     for state in states:
@@ -30,7 +32,7 @@ def running_pair(max_restarts=0):
 
 
 def test_the_nodes_get_consecutive_ranks_once_their_number_fits():
-    attempts = Attempts(new_state("a", 2), 5, 0, RECONNECT_S, "id")
+    attempts = Attempts(new_state("a", 2), Placement(5), 0, RECONNECT_S, "id")
     attempts.on_state(new_state("b"))
     with pytest.raises(NoPlace, match="offers 3 ranks, and the run lacks 2"):
         attempts.on_state(new_state("c", 3))
@@ -40,6 +42,88 @@ def test_the_nodes_get_consecutive_ranks_once_their_number_fits():
     attempts.decide(0)
     orders = [attempts.order(node) for node in attempts.nodes.values()]
     assert [(each.first_rank, each.node_rank, each.nodes) for each in orders] == [(0, 0, 3), (2, 1, 3), (3, 2, 3)]
+
+
+FIRST = new_state("first", 2)
+HOSTS = [new_state("z", 2, host_number=1), new_state("y", 2, host_number=2)]
+BY_HAND = [new_state("a"), new_state("b")]
+
+
+def started(joining):
+    """Return a run of `FIRST`, `HOSTS` and `BY_HAND`, which join in this order."""
+    attempts = Attempts(FIRST, Placement(8, hosts=2, host_ranks=2), 3, RECONNECT_S, "id")
+    for state in joining:
+        attempts.on_state(state)
+        attempts.decide(0)
+    return attempts
+
+
+def restart_without(attempts, *lost):
+    for node_id in lost:
+        attempts.on_agent_lost(node_id)
+    attempts.decide(0)
+    assert attempts.status.state == "restarting"
+
+
+def places(attempts):
+    """Return each node's name and first rank, in the order of GROUP_RANK."""
+    attempts.decide(0)
+    orders = {node.state.name: attempts.order(node) for node in attempts.nodes.values()}
+    assert sorted(order.node_rank for order in orders.values()) == list(range(len(orders)))
+    return [(name, orders[name].first_rank) for name in sorted(orders, key=lambda name: orders[name].node_rank)]
+
+
+PLACES = [("first", 0), ("z", 2), ("y", 4), ("a", 6), ("b", 7)]
+
+
+def test_ranks_follow_the_hosts_and_then_the_names_whoever_joins_first():
+    for joining in itertools.permutations(HOSTS + BY_HAND):
+        assert places(started(joining)) == PLACES
+
+
+def test_a_join_by_hand_cannot_take_the_ranks_of_a_host_that_is_late():
+    attempts = started(BY_HAND[:1])
+    with pytest.raises(NoPlace, match="offers 2 ranks, and the run lacks 1"):
+        attempts.on_state(new_state("c", 2))
+    attempts.on_state(BY_HAND[1])
+    with pytest.raises(NoPlace, match="belong to its --hosts"):
+        attempts.on_state(new_state("c"))
+
+
+def test_machines_that_return_get_their_ranks_again_and_the_others_keep_theirs():
+    for count in range(1, 5):
+        for lost in itertools.permutations(HOSTS + BY_HAND, count):
+            attempts = started(HOSTS + BY_HAND)
+            restart_without(attempts, *(state.node for state in lost))
+            for state in lost:
+                attempts.on_state(replace(state, node=f"new {state.node}"))
+            assert places(attempts) == PLACES
+
+
+def test_a_replacement_fills_the_gap_and_takes_a_hosts_ranks_last():
+    attempts = started(HOSTS + BY_HAND)
+    restart_without(attempts, "z", "b")
+    with pytest.raises(NoPlace, match="not consecutive"):
+        attempts.on_state(new_state("c", 3))
+    attempts.on_state(new_state("c"))
+    attempts.on_state(new_state("d", 2))
+    assert places(attempts) == [("first", 0), ("d", 2), ("y", 4), ("a", 6), ("c", 7)]
+
+    restart_without(attempts, "y")
+    with pytest.raises(NoPlace, match="taken this host's ranks"):
+        attempts.on_state(replace(HOSTS[0], node="new z"))
+    attempts.on_state(new_state("renamed", 2, host_number=2))
+    assert places(attempts)[2] == ("renamed", 4)
+
+
+def test_all_ranks_get_the_first_machines_hash_seed():
+    attempts = Attempts(new_state("a", hash_seed=7), Placement(3), 0, RECONNECT_S, "id")
+    attempts.on_state(new_state("b"))
+    attempts.on_state(new_state("c", hash_seed=8))
+    attempts.decide(0)
+    assert [attempts.order(node).hash_seed for node in attempts.nodes.values()] == [7, 7, 7]
+    (notice,) = [text for text in attempts.notices if "PYTHONHASHSEED=7" in text]
+    assert notice.endswith("on c")
 
 
 def test_a_dropped_link_pauses_the_attempt_until_reconnect_s():
@@ -97,6 +181,7 @@ class SimulatedAgent:
         self.order = order
         if order.attempt > self.state.attempt and not (self.state.is_running or order.signal or self.state.signal):
             self.ranks = range(order.first_rank, order.first_rank + self.state.ranks)
+            assert self.ranks.stop <= 4
             self.state = replace(self.state, attempt=order.attempt, ended=(), failure=None)
 
     def end_a_rank(self, has_failed):
@@ -110,7 +195,7 @@ def run_schedule(seed):
     draw = random.Random(seed)
     max_restarts = draw.randint(0, 3)
     agents = [SimulatedAgent("first", draw.randint(1, 2))]
-    attempts = Attempts(agents[0].state, 4, max_restarts, RECONNECT_S, "id")
+    attempts = Attempts(agents[0].state, Placement(4), max_restarts, RECONNECT_S, "id")
     finished = set()
     now_s = 0.0
     for step in range(20_000):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from paceline.errors import Interrupted, NoPlace, PacelineError, ServerLost, StopRequested, WorkerLost, by_name
+from paceline.protocol.ddp.placement import Placement
 from paceline.protocol.messages.ddp import NodeOrder, NodeState
 from paceline.protocol.status import Status
 
@@ -24,34 +25,32 @@ class Node:
 
     state: NodeState
     absent_since_s: float | None = None
-    first_rank: int = 0
-
-    @property
-    def ranks(self) -> range:
-        return range(self.first_rank, self.first_rank + self.state.ranks)
 
 
 class Attempts:
     """Pass on each event, call `decide`, and then send every node its `order`, until the phase is "ended".
 
     Args:
-        first: The state of the node that serves. It always has rank 0.
+        first: The state of the node that serves. It always has rank 0, and all ranks get its hash seed.
 
     Attributes:
         number: The current attempt, which is also the number of restarts so far.
-        nodes: By id, in the order of their ranks.
+        nodes: By id.
         error: Why the current attempt is stopping, and finally the run's outcome.
         notices: What the user should read. The driver takes them away.
     """
 
-    def __init__(self, first: NodeState, workers: int, max_restarts: int, reconnect_s: float, run_id: str) -> None:
+    def __init__(
+        self, first: NodeState, placement: Placement, max_restarts: int, reconnect_s: float, run_id: str
+    ) -> None:
         self.phase: Literal["gathering", "running", "stopping", "ended"] = "gathering"
         self.number = 0
         self.nodes = {first.node: Node(first)}
         self.error: PacelineError | None = None
         self.notices: list[str] = []
         self._first = self.nodes[first.node]
-        self._workers = workers
+        self._placement = placement
+        self._workers = placement.workers
         self._max_restarts = max_restarts
         self._reconnect_s = reconnect_s
         self._run_id = run_id
@@ -115,9 +114,7 @@ class Attempts:
         if not free:
             more = ", or with more --max-restarts so that it can replace a lost machine" if absent else ""
             raise NoPlace(f"the run has all its {self._workers} ranks", f"start it with more --workers{more}")
-        if not 0 < state.ranks <= free:
-            what = f"this machine offers {state.ranks} ranks, and the run lacks {free}"
-            raise NoPlace(what, f"join with --devices {free}, or start the run with more --workers")
+        self._placement.admit(state, [each.state for each in kept])
         for node in absent:
             self._lose(node, "was lost, and another machine has joined")
         if self.phase == "running":  # It replaces a node whose ranks have finished, and which nothing needs.
@@ -125,6 +122,8 @@ class Attempts:
         self.notices.append(f"{state.name} has joined with {_count(state.ranks)}")
         if state.script and self._first.state.script not in ("", state.script):
             self.notices.append(f"the script on {state.name} differs from the first machine's; {SCRIPT_FIX}")
+        if state.hash_seed not in (0, seed := self._first.state.hash_seed):
+            self.notices.append(f"all ranks use the first machine's PYTHONHASHSEED={seed}, also those on {state.name}")
         self.nodes[state.node] = Node(state)
         return self.nodes[state.node]
 
@@ -170,10 +169,8 @@ class Attempts:
         staying = [each for each in self._present if not each.state.signal]
         self.nodes = {each.state.node: each for each in [self._first, *staying]}
         if self._offered == self._workers and not any(each.state.is_running for each in self.nodes.values()):
-            first_rank = 0
-            for node in self.nodes.values():
-                node.first_rank = first_rank
-                first_rank += node.state.ranks
+            if not self.number:
+                self._placement.start(self._first.state, [each.state for each in staying if each is not self._first])
             self.phase = "running"
             self.error = None
         elif self.error is not None and now_s - self._restarted_s > self._reconnect_s:
@@ -185,13 +182,15 @@ class Attempts:
         """Return what this node's agent should be doing."""
         if self.phase in ("gathering", "ended"):
             return NodeOrder()
+        first_rank = self._ranks_of(node).start
         return NodeOrder(
             attempt=self.number,
-            first_rank=node.first_rank,
-            node_rank=list(self.nodes.values()).index(node),
+            first_rank=first_rank,
+            node_rank=sum(self._ranks_of(each).start < first_rank for each in self.nodes.values()),
             nodes=len(self.nodes),
             run_id=self._run_id,
             signal=int(self._signal),
+            hash_seed=self._first.state.hash_seed,
         )
 
     @property
@@ -220,9 +219,9 @@ class Attempts:
         running = set()
         for node in self.nodes.values():
             if node.state.attempt == self.number:
-                running |= set(node.ranks) - set(node.state.ended)
+                running |= set(self._ranks_of(node)) - set(node.state.ended)
             elif self.phase == "running":
-                running |= set(node.ranks)
+                running |= set(self._ranks_of(node))
         return set(range(self._workers)) - running
 
     @property
@@ -240,8 +239,12 @@ class Attempts:
     def _has_finished(self, node: Node) -> bool:
         return node.state.attempt == self.number and not node.state.is_running and node.state.failure is None
 
+    def _ranks_of(self, node: Node) -> range:
+        return self._placement.ranks_of(node.state)
+
     def _name(self, node: Node) -> str:
-        ranks = node.ranks
+        if not (ranks := self._ranks_of(node)):
+            return node.state.name
         numbers = f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"
         return f"{node.state.name} ({numbers})"
 

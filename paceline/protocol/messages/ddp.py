@@ -38,6 +38,8 @@ class NodeState(Message, frozen=True, tag="NodeState"):
         name: Its host's name.
         ranks: The number of ranks that it starts.
         script: The hash of the Python file that its command names, if any.
+        host_number: Its position in `--hosts`, from 1. It is 0 if the user has started it.
+        hash_seed: The PYTHONHASHSEED of its own environment, or else 0.
         attempt: The attempt that it has started last, to which the remaining fields refer.
         ended: The global ranks whose processes have exited.
         failure: The first of them with an error.
@@ -49,6 +51,8 @@ class NodeState(Message, frozen=True, tag="NodeState"):
     ranks: int
     protocol: int
     script: str = ""
+    host_number: int = 0
+    hash_seed: int = 0
     attempt: int = -1
     ended: tuple[int, ...] = ()
     failure: RankFailure | None = None
@@ -68,6 +72,7 @@ class NodeOrder(Message, frozen=True, tag="NodeOrder"):
     nodes: int = 0
     run_id: str = ""
     signal: int = 0
+    hash_seed: int = 0
 
 
 class RankReport(Struct, frozen=True):

@@ -126,7 +126,8 @@ def join_if_command(
     Raises:
         PacelineError: The run is unreachable, or the program could not start, has failed or was stopped.
     """
-    is_over_ssh = bool(os.environ.pop(OVER_SSH, ""))
+    host_number = int(os.environ.pop(OVER_SSH, "") or 0)
+    is_over_ssh = host_number > 0
     if is_over_ssh:
         threading.Thread(target=_end_with_input, name="paceline-lifeline", daemon=True).start()
     where = words[0] if words and not is_over_ssh and invitation.is_run_location(words[0]) else ""
@@ -143,7 +144,7 @@ def join_if_command(
         return False
     job = jobs.job(**table)
     if job.ddp:
-        _join_ddp(job, invited, own, machine, has_other_flags=bool(split or mirror or rank >= 0))
+        _join_ddp(job, invited, own, machine, host_number, has_other_flags=bool(split or mirror or rank >= 0))
         return True
     if split or (rank >= 0 and (job.machines > 1 or machine.devices or not rank)):
         what = f"{', '.join(split) or f'rank = {rank}'} was given, but `paceline run` arranges its machines itself"
@@ -169,14 +170,19 @@ def _end_with_input() -> None:
 
 
 def _join_ddp(
-    job: Job, invited: invitation.Invitation, own: Sequence[str], machine: MachineOptions, has_other_flags: bool
+    job: Job,
+    invited: invitation.Invitation,
+    own: Sequence[str],
+    machine: MachineOptions,
+    host_number: int,
+    has_other_flags: bool,
 ) -> None:
     from paceline.runtime.ddp.launcher import join_ddp  # Other runs start their program sooner without it.
 
     if has_other_flags:
         raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
     report_version_differences(invited)
-    join_ddp(job, invited, own, machine)
+    join_ddp(job, invited, own, machine, host_number)
 
 
 def _supervise(assignment: Assignment, count: int) -> None:

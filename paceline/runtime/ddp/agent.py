@@ -27,7 +27,7 @@ from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.ddp.hub_link import HubLink
 from paceline.runtime.ddp.launch_commands import RankCommand
 from paceline.runtime.launch.socket_folder import socket_folder
-from paceline.runtime.process.interpreter import THREADS
+from paceline.runtime.process.interpreter import THREADS, hash_seed_variables
 from paceline.runtime.program import command
 from paceline.runtime.program.channel import Assignment, Channel, RankPlace
 from paceline.runtime.program.copies import Copy, prepared_environment
@@ -46,15 +46,22 @@ class Agent:
     Args:
         ranks: The number of ranks on this node.
         is_first: Whether this process also serves the run.
+        host_number: This node's position in `--hosts`, from 1, if the run has started it.
 
     Attributes:
         state: What the hub is told.
         is_admitted: Whether the hub has given this node a place.
     """
 
-    def __init__(self, job: Job, rank_command: RankCommand, ranks: int, is_first: bool) -> None:
+    def __init__(self, job: Job, rank_command: RankCommand, ranks: int, is_first: bool, host_number: int = 0) -> None:
         self.state = m.NodeState(
-            secrets.token_hex(8), socket.gethostname(), ranks, m.PROTOCOL, _script_hash(rank_command)
+            node=secrets.token_hex(8),
+            name=socket.gethostname(),
+            ranks=ranks,
+            protocol=m.PROTOCOL,
+            script=_script_hash(rank_command),
+            host_number=host_number,
+            hash_seed=int(hash_seed_variables()["PYTHONHASHSEED"]),
         )
         self.is_admitted = False
         self._job = job
@@ -227,6 +234,8 @@ class Agent:
         if self.state.ranks > 1 and THREADS[0] not in os.environ:
             environment[THREADS[0]] = "1"
         environment |= self._command.environment
+        # DDP matches parameters and buffers by their order, which may come from a set of names.
+        environment["PYTHONHASHSEED"] = str(order.hash_seed)
         if job.threads:
             environment |= dict.fromkeys(THREADS, str(job.threads))
         return environment

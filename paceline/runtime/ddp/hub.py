@@ -19,6 +19,7 @@ from paceline.errors import FrameError, JobError, NoPlace, PacelineError, Server
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.ddp.attempts import Attempts
+from paceline.protocol.ddp.placement import Placement
 from paceline.protocol.status import Status
 from paceline.runtime.ddp.rank_relay import RankRelay
 from paceline.runtime.server.machine_relay import allocate_segment
@@ -42,12 +43,19 @@ class Hub:
     """
 
     def __init__(
-        self, job: Job, folder: Path, listener: socket.socket, token: bytes, first: m.NodeState, log: EventLog
+        self,
+        job: Job,
+        folder: Path,
+        listener: socket.socket,
+        token: bytes,
+        first: m.NodeState,
+        placement: Placement,
+        log: EventLog,
     ) -> None:
         self._job = job
         self._log = log
         self._loop = transport.EventLoop(self._on_error)
-        self._attempts = Attempts(first, job.workers, job.max_restarts, job.reconnect_s, run_id(folder))
+        self._attempts = Attempts(first, placement, job.max_restarts, job.reconnect_s, run_id(folder))
         self._ranks = RankRelay(job, self._loop, log, self._attempts.on_agent_lost)
         self._project = ProjectFeed(job, folder, self._loop.call_soon)
         self._nodes: dict[Link, str] = {}

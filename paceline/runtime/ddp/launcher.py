@@ -20,6 +20,7 @@ from paceline.artifacts.run import make_or_reopen
 from paceline.errors import Interrupted, JobError, StopRequested
 from paceline.job import Job
 from paceline.log import notice
+from paceline.protocol.ddp.placement import Placement
 from paceline.runtime.cluster import invitation
 from paceline.runtime.cluster.invitation import Invitation
 from paceline.runtime.ddp import launch_commands
@@ -60,8 +61,9 @@ class DdpLauncher:
         command.resolve(rank_command.words)
         command.warn_of_other_python(rank_command.words)
         started = launch_commands.local_ranks(rank_command, machine.devices)
+        host_ranks = launch_commands.local_ranks(rank_command, None)
         if job.hosts:
-            started += launch_commands.local_ranks(rank_command, None) * len(job.hosts)
+            started += host_ranks * len(job.hosts)
             workers = workers or rank_command.ranks or started
         arrangement = launch_commands.arrange(
             rank_command,
@@ -73,6 +75,7 @@ class DdpLauncher:
         self.job = jobs.job(job, workers=arrangement.workers, max_restarts=arrangement.max_restarts)
         if job.hosts:
             check_places(self.job, started)
+        self._placement = Placement(self.job.workers, len(job.hosts), host_ranks)
         self._remote = RemoteHosts(self.job)
         self.folder = Path()
         self.invitation = ""
@@ -122,7 +125,9 @@ class DdpLauncher:
         invited = invitation.create(self.job, listener, address, token)
         with (
             contextlib.closing(EventLog(self.folder / "events" / "server-0.jsonl")) as log,
-            contextlib.closing(Hub(self.job, self.folder, listener, token, self._agent.state, log)) as hub,
+            contextlib.closing(
+                Hub(self.job, self.folder, listener, token, self._agent.state, self._placement, log)
+            ) as hub,
         ):
             hub.start()
             invitation.save(self.folder, invited)
@@ -148,8 +153,14 @@ class DdpLauncher:
             )
 
 
-def join_ddp(job: Job, invited: Invitation, own_command: Sequence[str], machine: MachineOptions) -> None:
-    """Run this machine's ranks until the run ends. Raises its error, or PacelineError if they cannot start."""
+def join_ddp(
+    job: Job, invited: Invitation, own_command: Sequence[str], machine: MachineOptions, host_number: int
+) -> None:
+    """Run this machine's ranks until the run ends. Raises its error, or PacelineError if they cannot start.
+
+    Args:
+        host_number: This machine's position in `--hosts`, from 1, or 0 if the user has started this join.
+    """
     _refuse_machine_options(machine)
     rank_command = launch_commands.read_command(own_command or job.command, job.workers)
     command.check_joined(rank_command.words, typed=own_command or job.command, is_own=bool(own_command))
@@ -158,7 +169,7 @@ def join_ddp(job: Job, invited: Invitation, own_command: Sequence[str], machine:
     logger.info("running `%s`", command.shown(own_command or job.command))
     logger.info(OWN_CHECKPOINTS)
     ready = detach.ReadySignal()
-    agent = Agent(job, rank_command, ranks, is_first=False)
+    agent = Agent(job, rank_command, ranks, is_first=False, host_number=host_number)
     agent.run(invited, logs=None, meanwhile=lambda: ready.send() if agent.is_admitted else None)
     logger.info("the program has finished on all %d ranks", job.workers)
 

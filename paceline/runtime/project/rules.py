@@ -27,7 +27,10 @@ STARTED_IN = "PACELINE_STARTED_IN"
 """Holds the folder in which `join --fetch` was typed. Stage files stay there, so they outlast a changed project."""
 
 OVER_SSH = "PACELINE_OVER_SSH"
-"""Is set for a `paceline join` that `--hosts` has started. It keeps one copy of the project, and ends with stdin."""
+"""Holds the host's position in `--hosts`, from 1, for a `paceline join` that the run has started.
+
+Such a join keeps one copy of the project, and ends with stdin.
+"""
 
 
 class Reason(StrEnum):

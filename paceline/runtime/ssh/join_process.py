@@ -54,7 +54,7 @@ class JoinProcess:
             host_environ.FIRST_MACHINE: first_machine,
             invitation.VARIABLE: str(invited),
             detach.READY: str(ready_writer),
-            OVER_SSH: "1",
+            OVER_SSH: str(attach.host_number),
             # The command may be a shell script that calls `python`.
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), inherited.get("PATH", os.defpath)]),
             "PWD": str(folder),

@@ -74,6 +74,7 @@ class Attach(msgspec.Struct):
     Attributes:
         place: Identifies the run and the host, also after a resume.
         launch: Identifies this `paceline run`. An agent with the same place and another launch is left over.
+        host_number: The host's position in `--hosts`, from 1.
         invitation: Has the addresses at which the run may be reached directly, and the token.
         command: What the host runs.
         fetches: Whether the project is sent. Otherwise it is in the host's folder already.
@@ -83,6 +84,7 @@ class Attach(msgspec.Struct):
 
     place: str
     launch: str
+    host_number: int
     invitation: str
     command: list[str]
     fetches: bool

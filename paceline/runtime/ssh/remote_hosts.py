@@ -105,6 +105,7 @@ class RemoteHosts:
             attach = Attach(
                 place=hashlib.sha256(f"{run_id(folder)} {host.text}".encode()).hexdigest()[:16],
                 launch=launch,
+                host_number=self._hosts.index(host) + 1,
                 invitation=str(advertised),
                 command=remote_command(job.command),
                 fetches=job.offer_project,
