@@ -20,9 +20,10 @@ from paceline.artifacts import folder_lock
 from paceline.artifacts.checkpoints.checkpoint_folder import any_saved
 from paceline.comm.emulation import namespaces
 from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.project import kept_copy
 from tests.support import ssh_server
 from tests.support.guides import README, ROOT, blocks
-from tests.support.models import wait_for
+from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
 from tests.support.ssh_server import ALIAS, PORT, SshServer
 from tests.support.terminals import Terminal, execute
@@ -82,6 +83,28 @@ print("logging in with", seen[2])
 everyone = [None, None]
 dist.all_gather_object(everyone, seen)
 pathlib.Path(os.environ["GATES"], f"seen-{dist.get_rank()}").write_text(json.dumps(everyone))
+"""
+
+STUBBORN = """
+import json, os, pathlib, signal, sys, time, torch.distributed as dist
+
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+gates = pathlib.Path(os.environ["GATES"])
+name = sys.argv[1]
+dist.init_process_group("gloo")
+own = pathlib.Path(f"{name}-{dist.get_rank()}.state")
+everyone = [None] * dist.get_world_size()
+dist.all_gather_object(everyone, [own.exists(), os.path.basename(os.getcwd()), hash("a")])
+if dist.get_rank() and name == "crashing" and not own.exists():
+    os.system("setsid sleep 987 &")  # Its parent exits.
+own.touch()
+dist.barrier()
+if not dist.get_rank():
+    (gates / "draft").write_text(json.dumps(everyone))
+    (gates / "draft").rename(gates / name)
+while (gates / "hold").exists():
+    time.sleep(0.02)
+dist.barrier()
 """
 
 RUN_PORT = 7000
@@ -389,6 +412,44 @@ def test_ddp_sums_over_ssh_and_a_rank_that_has_not_connected_ends_with_its_agent
     totals = [lab.project / "total", *lab.server.home.glob("paceline-projects/*/project/total")]
     assert [path.read_text() for path in totals] == ["[3.0]"] * 2
     lab.assert_nothing_is_left()
+
+
+def test_ddp_after_a_crash_ends_the_old_ranks_and_finds_their_files_but_spares_a_live_run(lab):
+    def start(name, hosts, prefix=""):
+        (lab.gates / name).unlink(missing_ok=True)
+        run = lab.start(f"run --ddp --hosts {hosts} --lease-s 600 -- python stubborn.py {name}", prefix)
+        run.wait_for((lab.gates / name).exists)
+        return run, json.loads((lab.gates / name).read_text())
+
+    (lab.project / "stubborn.py").write_text(STUBBORN)
+    (lab.project / ".gitignore").write_text("*.state\n")
+    (lab.gates / "hold").touch()
+    live, _ = start("live", ALIAS)
+    spared = set(lab.remote("python"))
+
+    # A run with another temporary folder cannot see the live one's lock, as if it were on another machine.
+    twice = f"{ALIAS},root@{ALIAS}"
+    crashing, before = start("crashing", twice, f"env TMPDIR={lab.full}")
+    wait_for(lambda: len(lab.remote("sleep 987")) == 2)
+    left = {*lab.remote("python"), *lab.remote("sleep 987")} - spared
+    crashing.process.kill()
+    crashing.process.wait(HANGS_S)
+
+    # Only its lock shows that a suspended run lives.
+    with contextlib.ExitStack() as suspension:
+        live.process.send_signal(signal.SIGSTOP)
+        suspension.callback(live.process.send_signal, signal.SIGCONT)
+        again, after = start("crashing", twice)
+    assert left.isdisjoint(lab.remote("python") + lab.remote("sleep"))
+    assert spared <= set(lab.remote("python"))
+    seed = before[0][2]
+    assert before == [[False, folder, seed] for folder in ("project", "project-2", "project-2")]
+    assert after == [[True, folder, seed] for folder in ("project", "project-2", "project-2")]
+    lab.release()
+    live.expect_exit()
+    again.expect_exit()
+    lab.assert_nothing_is_left()
+    assert not list(lab.server.home.rglob(kept_copy.UNFINISHED))
 
 
 def test_ssh_may_ask_in_a_terminal_and_outlasts_ctrl_c_there(lab):

@@ -329,7 +329,7 @@ class Copies:
         self._locks = []
         monkeypatch.setattr(os, "set_inheritable", lambda lock, _: self._locks.append(lock))
 
-    def update(self, contents, mode=0o644, folder_modes=None):
+    def update(self, contents, mode=0o644, folder_modes=None, command="train"):
         def download(files, scratch):
             self.downloaded = [file.path for file in files]
             for file in files:
@@ -342,7 +342,7 @@ class Copies:
             for path, data in contents.items()
         ]
         self.downloaded = []
-        offer = m.ProjectOffer(files=tuple(files), folder_modes=folder_modes or {})
+        offer = m.ProjectOffer(files=tuple(files), command=(command,), folder_modes=folder_modes or {})
         return kept_copy.update(self.parent, "project", ascii([contents, mode]), offer, download)
 
     def end_joins(self):
@@ -391,6 +391,21 @@ def test_a_deleted_package_leaves_nothing_to_import(copies):
     copies.update({"train.py": b""})
     assert [path.name for path in folder.glob("[!._]*")] == ["train.py"]
     assert (folder / kept_copy.REPLACED / "edited/a.py").read_bytes() == b"mine = 1"
+
+
+def test_a_run_returns_to_its_copy_and_so_does_its_command_after_a_crash(copies):
+    def next_copy(run, command):
+        copies.end_joins()
+        return copies.update({"a": run}, command=command)
+
+    first = copies.update({"a": b"1"}, command="one")
+    second = copies.update({"a": b"2"}, command="two")
+    assert next_copy(b"3", "two") == second
+    kept_copy.release(second)
+    assert next_copy(b"4", "two") == first
+
+    assert copies.update({"a": b"5"}, command="two") == second
+    assert next_copy(b"5", "two") == second
 
 
 def test_a_copy_in_use_and_a_users_own_folder_stay_as_they_are(copies):

@@ -2,17 +2,20 @@
 
 What the first machine has deleted is removed, and what programs have written only here stays. A `paceline join` holds a
 shared lock on its copy. A run with other files meanwhile gets a second copy, so that no code changes under a program.
+A join that is started again, and a command that is typed again after a crash, return to the copy that they had.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
 import os
+import re
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -30,6 +33,9 @@ RECORD = ".paceline-files"
 
 REPLACED = ".paceline-replaced"
 """Holds the last version of each file that this machine has written, and the first has replaced or deleted."""
+
+UNFINISHED = ".paceline-command"
+"""Holds a hash of the command that runs in the copy. It stays if the first machine crashes."""
 
 UPDATE_S = 3600.0
 """How long to wait while another host that shares this disk updates the copy."""
@@ -49,9 +55,9 @@ def update(parent: Path, name: str, digest: str, offer: m.ProjectOffer, download
     Raises:
         SaveError: The files cannot be written.
     """
+    command = hashlib.sha256(msgspec.json.encode(offer.command)).hexdigest()
     try:
-        for number in itertools.count(1):
-            folder = parent / (name if number == 1 else f"{name}-{number}")
+        for folder in _candidates(parent, name, digest, command):
             lock = os.open(parent / f".{folder.name}.lock", os.O_RDWR | os.O_CREAT, 0o666)
             if _lock(lock, fcntl.LOCK_EX) and _is_available(folder) and _digest_of(folder) != digest:
                 _replace_files(folder, digest, offer, download)
@@ -63,7 +69,27 @@ def update(parent: Path, name: str, digest: str, offer: m.ProjectOffer, download
     except OSError as error:
         what = f"cannot write the project to {parent}: {error.strerror or error}"
         raise SaveError(what, "free disk space there, or name another folder with --remote-folder PATH") from None
+    with contextlib.suppress(OSError):  # A full disk must not keep a join from starting again.
+        (folder / UNFINISHED).write_text(command)
+    if folder.name != name:
+        notice(f"this machine has several copies of the project, and the run uses {folder}")
     return folder
+
+
+def release(folder: Path) -> None:
+    """Note that the run in this copy has ended without a crash, so that its command need not return here."""
+    with contextlib.suppress(OSError):
+        (folder / UNFINISHED).unlink()
+
+
+def _candidates(parent: Path, name: str, digest: str, command: str) -> Iterator[Path]:
+    """Yield this run's copy, then those in which the command has crashed, and then all by their numbers."""
+    named = (each for each in sorted(parent.iterdir()) if re.fullmatch(rf"{re.escape(name)}(-\d+)?", each.name))
+    copies = list(filter(_is_available, named))
+    yield from (each for each in copies if _digest_of(each) == digest)
+    yield from (each for each in copies if _text_of(each / UNFINISHED) == command)
+    yield parent / name
+    yield from (parent / f"{name}-{number}" for number in itertools.count(2))
 
 
 def is_intact(folder: Path, path: str, listed: m.ProjectFile) -> bool:
@@ -100,8 +126,12 @@ def _is_available(folder: Path) -> bool:
 
 
 def _digest_of(folder: Path) -> str:
+    return _text_of(folder / rules.FETCHED_MARK)
+
+
+def _text_of(path: Path) -> str:
     with contextlib.suppress(FileNotFoundError):
-        return (folder / rules.FETCHED_MARK).read_text("ascii", errors="replace")
+        return path.read_text("ascii", errors="replace")
     return ""
 
 

@@ -16,5 +16,5 @@ On the first machine, read in this order:
 Both ends share `messages.py`, and `tunnel.py`, which carries many connections over one session.
 
 On a host, `session.py` is what a login starts. It becomes the agent of `agent.py`, or attaches to the running one.
-`join_process.py` is the agent's `paceline join`.
+`join_process.py` is the agent's `paceline join`, and `leftovers.py` ends what a crashed run has left.
 """

@@ -19,10 +19,11 @@ from paceline.comm.transport.advertised_address import LOOPBACK
 from paceline.comm.transport.dialer import Dialer
 from paceline.errors import PacelineError
 from paceline.runtime.cluster.invitation import Invitation
-from paceline.runtime.project import shared_outputs
+from paceline.runtime.project import kept_copy, shared_outputs
+from paceline.runtime.ssh import leftovers
 from paceline.runtime.ssh.join_process import JoinProcess
 from paceline.runtime.ssh.messages import Attach, End, Join, JoinState, Output
-from paceline.runtime.ssh.tunnel import CHUNK_BYTES, Dropped, Tunnel
+from paceline.runtime.ssh.tunnel import CHUNK_BYTES, HEARTBEAT_S, Dropped, Tunnel
 
 POLL_S = 0.1
 
@@ -32,8 +33,8 @@ DIRECT_S = 1.5
 RECHECK_S = 5.0
 """Without a session, the agent asks so often whether a run that it reaches directly still exists."""
 
-MIN_ANSWER_S = 60.0
-"""A question to the first machine waits for a new session for `reconnect_s`, but at least so long."""
+PROOF_S = 4.0
+"""If another run asks the agent to end, its own run has so long to show by a heartbeat that it lives."""
 
 NOTE_OUTPUTS_S = 30.0
 """So often, and at the end, the agent notes which of the program's files the first machine has too."""
@@ -45,7 +46,7 @@ KEPT_OUTPUT_BYTES = 4 << 20
 
 
 class Agent:
-    """Serves one session after another. It exits after `End`, or after `reconnect_s` without any.
+    """Serves one session after another. It exits after `End`, after `reconnect_s` without any, or for a new run.
 
     Args:
         folder: Where `paceline join` starts.
@@ -60,8 +61,7 @@ class Agent:
         self._visits, _ = transport.bind(f"unix:{path}")
         # The port stays the same for all sessions, so the join's links only have to dial it again.
         self._listener, _ = transport.bind(f"tcp:{LOOPBACK}:0")
-        self._questions_path = path.with_name(f"q-{path.name}")
-        self._questions_path.unlink(missing_ok=True)  # A killed agent has left it.
+        self._questions_path = leftovers.questions_path(path)
         self._questions, _ = transport.bind(f"unix:{self._questions_path}")
         self._questions.setblocking(False)
         self._noting: threading.Thread | None = None
@@ -73,6 +73,9 @@ class Agent:
         self._tunnel: Tunnel | None = None
         self._visitor: socket.socket | None = None
         """The connection of the process that has passed the current session on."""
+        self._successors: list[socket.socket] = []
+        """The connections of new runs that wait for this process to exit."""
+        self._asked_to_end_s = 0.0
         self._exit_at_s = math.inf
         self._is_ending = False
         self._join: JoinProcess | None = None
@@ -92,10 +95,9 @@ class Agent:
                     self._poll()
                 self._note_outputs_at_end()
         finally:
-            self._questions_path.unlink(missing_ok=True)
-            self._path.unlink(missing_ok=True)
             if self._join is not None:
                 self._join.end()
+            leftovers.remove_sockets(self._path)  # Until now, a new run must find this agent, and wait for it.
 
     def _poll(self) -> None:
         if self._tunnel is None:
@@ -112,6 +114,8 @@ class Agent:
             self._keep(self._join.poll())
         with contextlib.suppress(BlockingIOError, ConnectionError):
             self._on_visit(self._visits.accept()[0])
+        if self._successors:
+            self._answer_successors()
 
     def _on_sigterm(self) -> None:
         """Let the join leave in order, as when the machine shuts down. It needs the tunnel for its checkpoint."""
@@ -127,6 +131,7 @@ class Agent:
         for message in tunnel.poll([self._listener.fileno(), self._questions.fileno(), self._visits.fileno()]):
             if isinstance(message, End):
                 self._is_ending = True
+                self._release_copy()
             elif isinstance(message, Join) and not self._state.is_running:
                 self._start_join()
         # Without a session, connections wait in the listener's queue. A refusal would mean that the run has ended.
@@ -144,15 +149,26 @@ class Agent:
         except OSError:
             visitor.close()
             return
+        if not descriptors:
+            self._successors.append(visitor)
+            self._asked_to_end_s = time.monotonic()
+            return
         self._detach()
         self._visitor = visitor
-        if not descriptors:  # The run was resumed. The visitor waits until this process has exited.
-            self._is_ending = True
-            return
         reader, writer = descriptors
         self._tunnel = Tunnel(reader, writer, self._attach.silence_s)
         self._output_sent = int(position)
         self._told = None
+
+    def _answer_successors(self) -> None:
+        """Exit for a run that takes this one for crashed, unless this one still sends. It may be on another machine."""
+        # What was under way at the crash proves nothing, so the first second does not count.
+        if self._tunnel is not None and self._tunnel.heard_s > self._asked_to_end_s + HEARTBEAT_S:
+            while self._successors:
+                self._successors.pop().close()
+        elif self._tunnel is None or time.monotonic() > self._asked_to_end_s + PROOF_S:
+            self._detach()
+            self._is_ending = True
 
     def _detach(self) -> None:
         if self._tunnel is not None:
@@ -187,8 +203,7 @@ class Agent:
         endpoints = [tunnel] if self._direct is None else [self._direct, tunnel]
         invited = Invitation(with_endpoints(self._run.address, endpoints), self._run.token)
         self._starts += 1
-        first_machine = f"{min(max(self._attach.reconnect_s, MIN_ANSWER_S), 1e6)} {self._questions_path}"
-        self._join = JoinProcess(self._attach, invited, self._folder, first_machine)
+        self._join = JoinProcess(self._attach, invited, self._folder, self._path)
 
     def _keep(self, output: bytes) -> None:
         self._output += output
@@ -217,10 +232,14 @@ class Agent:
     def _start_noting_outputs(self, wait_s: float) -> None:
         """A thread does it, because its question passes through this agent."""
         self._note_at_s = time.monotonic() + NOTE_OUTPUTS_S
-        if self._attach.fetches and self._join is not None and self._join.program_folder is not None:
-            arguments = (self._join.program_folder, f"{wait_s} {self._questions_path}")
+        if self._join is not None and self._join.copy is not None:
+            arguments = (self._join.copy, f"{wait_s} {self._questions_path}")
             self._noting = threading.Thread(target=shared_outputs.note, args=arguments, daemon=True)
             self._noting.start()
+
+    def _release_copy(self) -> None:
+        if self._join is not None and self._join.copy is not None:
+            kept_copy.release(self._join.copy)
 
     def _note_outputs_at_end(self) -> None:
         if self._tunnel is None:

@@ -15,12 +15,14 @@ from paceline.runtime.cluster import invitation
 from paceline.runtime.launch import detach
 from paceline.runtime.project import host_environ
 from paceline.runtime.project.rules import OVER_SSH
-from paceline.runtime.ssh import environment
+from paceline.runtime.ssh import environment, leftovers
 from paceline.runtime.ssh.messages import Attach
 
 READ_BYTES = 1 << 20
 POLL_S = 0.05
-LIST_S = 1.0
+
+MIN_ANSWER_S = 60.0
+"""A question to the first machine waits for a new session for `reconnect_s`, but at least so long."""
 
 TERMINATE_S = 2.0
 """The time between SIGTERM and SIGKILL. It lets the join remove its temporary files."""
@@ -30,28 +32,29 @@ class JoinProcess:
     """Starts the join. Call `poll` regularly, and finally `end`.
 
     Args:
-        first_machine: The value of `host_environ.FIRST_MACHINE`.
+        agent: The path of the agent's socket.
 
     Attributes:
         has_joined: Whether its program has reached paceline.
-        program_folder: The working directory of the join once it has, which is the copy of the project.
+        copy: The copy of the project, once the join has fetched it and works there.
         exit_code: Is set once `poll` has returned all of its output.
     """
 
-    def __init__(self, attach: Attach, invited: invitation.Invitation, folder: Path, first_machine: str) -> None:
+    def __init__(self, attach: Attach, invited: invitation.Invitation, folder: Path, agent: Path) -> None:
         self.has_joined = False
-        self.program_folder: Path | None = None
+        self.copy: Path | None = None
         self.exit_code: int | None = None
-        self._descendants: set[psutil.Process] = set()
+        self._agent = agent
+        self._folder = folder.resolve()
         self._polled_s = 0.0
-        self._listed_s = 0.0
         self._ready, ready_writer = os.pipe()
         self._output, output_writer = os.pipe()
         os.set_blocking(self._ready, False)
         os.set_blocking(self._output, False)
         inherited = environment.on_host(attach.variables, os.environ)
+        answer_s = min(max(attach.reconnect_s, MIN_ANSWER_S), 1e6)
         variables = {
-            host_environ.FIRST_MACHINE: first_machine,
+            host_environ.FIRST_MACHINE: f"{answer_s} {leftovers.questions_path(agent)}",
             invitation.VARIABLE: str(invited),
             detach.READY: str(ready_writer),
             OVER_SSH: str(attach.host_number),
@@ -84,13 +87,10 @@ class JoinProcess:
         exit_code = self._process.poll()
         output = _read(self._output)
         self.has_joined = self.has_joined or bool(_read(self._ready))
-        if self.has_joined and self.program_folder is None:
+        if self.copy is None and exit_code is None:
             with contextlib.suppress(psutil.Error):
-                self.program_folder = Path(psutil.Process(self._process.pid).cwd())
-        # A program that has joined ends with its join. Until then, it would outlive a killed one.
-        if not self.has_joined and exit_code is None and now_s - self._listed_s > LIST_S:
-            self._listed_s = now_s
-            self._list_descendants()
+                working_folder = Path(psutil.Process(self._process.pid).cwd())
+                self.copy = working_folder if working_folder.parent == self._folder else None
         if exit_code is not None and not output:
             self.exit_code = exit_code
         return output
@@ -100,24 +100,18 @@ class JoinProcess:
         self._process.terminate()
 
     def end(self) -> None:
-        """End the join and all that it has started."""
-        if self._process.poll() is None:
-            self._list_descendants()
-        for stop in (self._process.terminate, self._process.kill):
-            stop()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(TERMINATE_S)
-        for each in self._descendants:
-            with contextlib.suppress(psutil.Error):  # psutil does not mistake a new process with the same id for it.
-                each.kill()
+        """End the join and all that it has started. What a finished program has left in the background stays."""
+        if self._process.poll() != 0:
+            started = leftovers.processes_of(self._agent)  # The join's end would hide those that only it leads to.
+            for stop in (self._process.terminate, self._process.kill):
+                stop()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._process.wait(TERMINATE_S)
+            leftovers.kill(started | leftovers.processes_of(self._agent))
         assert self._process.stdin is not None
         self._process.stdin.close()
         os.close(self._ready)
         os.close(self._output)
-
-    def _list_descendants(self) -> None:
-        with contextlib.suppress(psutil.Error):
-            self._descendants.update(psutil.Process(self._process.pid).children(recursive=True))
 
 
 def _read(pipe: int) -> bytes:

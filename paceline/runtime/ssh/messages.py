@@ -72,8 +72,7 @@ class Attach(msgspec.Struct):
     """Starts the agent, or gives the running one a new session.
 
     Attributes:
-        place: Identifies the run and the host, also after a resume.
-        launch: Identifies this `paceline run`. An agent with the same place and another launch is left over.
+        agent: The `leftovers.AgentName`, as text.
         host_number: The host's position in `--hosts`, from 1.
         invitation: Has the addresses at which the run may be reached directly, and the token.
         command: What the host runs.
@@ -82,8 +81,7 @@ class Attach(msgspec.Struct):
         output_bytes: How much of the join's output the first machine has.
     """
 
-    place: str
-    launch: str
+    agent: str
     host_number: int
     invitation: str
     command: list[str]

@@ -8,7 +8,6 @@ import hashlib
 import logging
 import os
 import re
-import secrets
 import socket
 import sys
 import threading
@@ -21,15 +20,16 @@ from paceline.config.hosts import SshHost
 from paceline.errors import AuthError, PacelineError
 from paceline.job import Job
 from paceline.runtime.cluster.invitation import Invitation
+from paceline.runtime.launch import socket_folder
 from paceline.runtime.project import offer
 from paceline.runtime.project.rules import printable
 from paceline.runtime.project.shell_words import names_in_scripts
 from paceline.runtime.ssh import find_python
 from paceline.runtime.ssh.environment import SharedEnvironment, check_named
 from paceline.runtime.ssh.host_driver import HostDriver
+from paceline.runtime.ssh.leftovers import AgentName
 from paceline.runtime.ssh.login import Login
 from paceline.runtime.ssh.messages import Attach, Ready
-from paceline.runtime.ssh.session import FIRST
 
 logger = logging.getLogger(__name__)
 
@@ -70,11 +70,17 @@ class RemoteHosts:
         """The first logins, until their drivers take them over."""
         self._ready: dict[SshHost, Ready] = {}
         self._drivers: dict[SshHost, HostDriver] = {}
+        self._project = _path_hash(Path.cwd())
+        self._launch = ""
+        self._live_launches: list[str] = []
+        self._lock = contextlib.ExitStack()
 
     def __enter__(self) -> RemoteHosts:
-        if self._hosts:
-            check_named(self._job.env)
+        if not self._hosts:
+            return self
+        check_named(self._job.env)
         try:
+            self._register_launch()
             self._log_in_to_all()
         except BaseException:
             self.close()
@@ -98,14 +104,13 @@ class RemoteHosts:
             advertised: How others might reach it without ssh.
         """
         job = self._job
-        launch = secrets.token_hex(4)
         in_scripts = names_in_scripts(job.command, offer.offered_paths(folder)) if self._logins else set()
         for host in list(self._logins):
             environment = SharedEnvironment(job.env, in_scripts)
+            number = self._hosts.index(host) + 1
             attach = Attach(
-                place=hashlib.sha256(f"{run_id(folder)} {host.text}".encode()).hexdigest()[:16],
-                launch=launch,
-                host_number=self._hosts.index(host) + 1,
+                agent=str(AgentName(self._project, _short_run_id(folder), self._launch, str(number))),
+                host_number=number,
                 invitation=str(advertised),
                 command=remote_command(job.command),
                 fetches=job.offer_project,
@@ -137,6 +142,14 @@ class RemoteHosts:
         for host in list(self._drivers):
             self._drivers[host].wait()
             del self._drivers[host]
+        self._lock.close()
+
+    def _register_launch(self) -> None:
+        """Hold a lock by which later runs on this machine see that this one lives, and note which others do."""
+        own = Path(self._lock.enter_context(socket_folder.socket_folder()))
+        self._launch = own.name.removeprefix(socket_folder.PREFIX)
+        locked = own.parent.glob(f"{socket_folder.PREFIX}*")  # Making ours has removed those without a lock.
+        self._live_launches = [each.name.removeprefix(socket_folder.PREFIX) for each in locked]
 
     def _is_named_in(self, text: str, host: SshHost) -> bool:
         """The run's own messages call a host by its host name, and those about ssh as the user has typed it."""
@@ -167,7 +180,8 @@ class RemoteHosts:
             logger.info("%s runs %s in %s", name, printable(ready.python), printable(ready.folder))
 
     def _log_in_first(self, host: SshHost, is_cancelled: threading.Event, may_prompt: bool = False) -> None:
-        script = find_python.script(self._job.remote_python, self._folder, [FIRST])
+        run = _short_run_id(Path(self._resume)) if self._resume else ""
+        script = find_python.script(self._job.remote_python, self._folder, [self._project, run, *self._live_launches])
         self._logins[host], self._ready[host] = self._log_in(host, script, is_cancelled, may_prompt)
 
     def _log_in_again(self, host: SshHost, is_cancelled: threading.Event) -> Login:
@@ -198,7 +212,15 @@ def default_folder(project: Path, is_sent: bool) -> str:
     if not is_sent:
         return str(project)
     name = "-".join(re.findall(r"\w+", project.name[:40], re.ASCII)) or "project"
-    return f"{PROJECTS}/{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:8]}"
+    return f"{PROJECTS}/{name}-{_path_hash(project)}"
+
+
+def _path_hash(project: Path) -> str:
+    return hashlib.sha256(os.fsencode(project)).hexdigest()[:8]
+
+
+def _short_run_id(folder: Path) -> str:
+    return run_id(folder)[:8]
 
 
 def remote_command(command: list[str]) -> list[str]:

@@ -1,12 +1,14 @@
-"""What a login runs on a host: `python -m paceline.runtime.ssh.session FOLDER [first]`.
+"""What a login runs on a host: `python -m paceline.runtime.ssh.session FOLDER [PROJECT RUN LAUNCH...]`.
 
-It checks the folder, reports `Ready`, and reads `Attach`. The first session of a run then becomes its agent. A later
-one passes its standard input and output to that agent, through a Unix socket that only this user can reach.
+A run's first login ends the leftovers of crashed runs, and checks the folder. Each login reports `Ready`, and reads
+`Attach`. The first session of a run then becomes its agent. A later one passes its standard input and output to that
+agent, through a Unix socket that only this user can reach.
+
+Only the first login has the further arguments, which are those of `leftovers.end_agents`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import select
@@ -19,28 +21,26 @@ from pathlib import Path
 import msgspec
 
 from paceline.errors import PacelineError, SaveError
+from paceline.runtime.ssh import leftovers
 from paceline.runtime.ssh.agent import Agent
 from paceline.runtime.ssh.messages import REPORT, Attach, Failed, Ready, Report
-
-FIRST = "first"
-"""The argument for a run's first login. A later one must reach the agent even if the disk has filled up since."""
 
 ATTACH_S = 1800.0
 """How long the first machine may take to log in to the other hosts, and to start the run."""
 
-LEFTOVER_S = 15.0
-"""How long the agent of a killed run may take to end."""
-
+HAND_OVER_S = 15.0
 TRIAL_BYTES = 1 << 20
 POLL_S = 1.0
 
 
-def main(folder_text: str, *flags: str) -> int:
+def main(folder_text: str, *at_first_login: str) -> int:
     folder = Path(os.path.expanduser(folder_text)).absolute()
     try:
-        if FIRST in flags:
-            _check_writable(folder)
         sockets = _socket_folder()
+        if at_first_login:  # A later login must reach the agent even if the disk has filled up since.
+            project, run, *live_launches = at_first_login
+            leftovers.end_agents(sockets, project, run, live_launches)
+            _check_writable(folder)
     except PacelineError as error:
         _report(Failed(type(error).__name__, error.what, error.fix))
         return 1
@@ -55,10 +55,9 @@ def main(folder_text: str, *flags: str) -> int:
         os.dup2(nothing.fileno(), 0)
         os.dup2(nothing.fileno(), 1)
 
-    path = sockets / f"{attach.place}-{attach.launch}"
+    path = sockets / attach.agent
     if not _hand_over(path, attach, reader, writer):
-        for leftover in sockets.glob(f"{attach.place}-*"):
-            _end_agent(leftover)
+        leftovers.clean_up_after(path)  # This host's last agent may have been killed.
         Agent(attach, folder, path).run(reader, writer)
     return 0
 
@@ -110,7 +109,7 @@ def _read_attach() -> Attach | None:
 def _hand_over(path: Path, attach: Attach, reader: int, writer: int) -> bool:
     """Give the session to the agent at `path`, and wait while it uses it. Return False if there is no such agent."""
     with socket.socket(socket.AF_UNIX) as agent:
-        agent.settimeout(LEFTOVER_S)
+        agent.settimeout(HAND_OVER_S)
         try:
             agent.connect(str(path))
             socket.send_fds(agent, [str(attach.output_bytes).encode()], [reader, writer])
@@ -122,16 +121,6 @@ def _hand_over(path: Path, attach: Attach, reader: int, writer: int) -> bool:
         while not select.select([agent], [], [], POLL_S)[0]:
             pass
     return True
-
-
-def _end_agent(path: Path) -> None:
-    """End the agent that a killed `paceline run` has left, so that the resumed run gets its GPU and its place."""
-    with socket.socket(socket.AF_UNIX) as agent, contextlib.suppress(OSError):
-        agent.settimeout(LEFTOVER_S)
-        agent.connect(str(path))
-        agent.shutdown(socket.SHUT_WR)  # A visit without a session means that.
-        agent.recv(1)
-    path.unlink(missing_ok=True)
 
 
 if __name__ == "__main__":
