@@ -357,6 +357,9 @@ NEW_GROUP_FUNCTION = "_new_process_group_helper"
 SET_TIMEOUT_FUNCTION = "_set_pg_timeout"
 """Functions of `torch.distributed.distributed_c10d` that paceline replaces."""
 
+BUILTIN_HOOK_METHOD = "_register_builtin_comm_hook"
+"""A method of `DistributedDataParallel` that `--ddp` replaces."""
+
 work_from_future = _find("torch._C._distributed_c10d:_create_work_from_future")
 
 
@@ -437,7 +440,7 @@ ATTRIBUTES = {
     "torch.distributed.distributed_c10d": (
         "_new_process_group_helper _object_to_tensor _set_pg_timeout _tensor_to_object _world"
     ),
-    "torch.nn.parallel:DistributedDataParallel": "_get_ddp_logging_data",
+    "torch.nn.parallel:DistributedDataParallel": "_get_ddp_logging_data _register_builtin_comm_hook",
     "torch.optim.lr_scheduler:LRScheduler": "_is_initial",
 }
 """The attributes that the functions above use, by a module, class or object that has them."""

@@ -1,8 +1,8 @@
 """Give `init_process_group` and `new_group` paceline's backend, whichever backend and rendezvous they name.
 
 `register_backend` adds the backend, but PyTorch builds "gloo" and "nccl" before it looks at added ones, and refuses a
-second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass,
-and one that looks for Gloo's or NCCL's class.
+second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass.
+Two more need one of PyTorch's C++ backends.
 """
 
 from __future__ import annotations
@@ -18,13 +18,20 @@ from urllib.parse import parse_qs, urlparse
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
 
 from paceline.distributed.link_group import LinkGroup
 from paceline.distributed.process_group import BACKEND
 from paceline.distributed.runner import Runner
 from paceline.distributed.store import LinkStore
 from paceline.errors import ScriptError
-from paceline.torch_private import NEW_GROUP_FUNCTION, SET_TIMEOUT_FUNCTION, check_torch, record_backend
+from paceline.torch_private import (
+    BUILTIN_HOOK_METHOD,
+    NEW_GROUP_FUNCTION,
+    SET_TIMEOUT_FUNCTION,
+    check_torch,
+    record_backend,
+)
 
 OWN_PROCESSES_FIX = (
     "let the program read RANK and WORLD_SIZE, as under torchrun. If the command is a wrapper that calls torchrun or "
@@ -92,22 +99,33 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
                 group.barrier().wait()
         return group, store
 
+    vars(distributed_c10d).update({"rendezvous": rendezvous, NEW_GROUP_FUNCTION: new_link_group})
+    _replace_users_of_native_backends()
+
+
+def _replace_users_of_native_backends() -> None:
     set_timeout = getattr(distributed_c10d, SET_TIMEOUT_FUNCTION)
+    register_builtin_hook = getattr(DistributedDataParallel, BUILTIN_HOOK_METHOD)
 
     @functools.wraps(set_timeout)
     def set_link_timeout(timeout: timedelta, group: Any = None) -> None:
         chosen = dist.group.WORLD if group is None else group
-        if isinstance(chosen, LinkGroup):
+        if isinstance(chosen, LinkGroup):  # PyTorch would look for Gloo's or NCCL's class, and only warn.
             chosen.set_timeout(timeout)
         else:
             set_timeout(timeout, group)
 
-    replacements = {
-        "rendezvous": rendezvous,
-        NEW_GROUP_FUNCTION: new_link_group,
-        SET_TIMEOUT_FUNCTION: set_link_timeout,
-    }
-    vars(distributed_c10d).update(replacements)
+    @functools.wraps(register_builtin_hook)
+    def register_hook(model: DistributedDataParallel, comm_hook_type: Any) -> None:
+        if comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:  # The C++ hook cannot read a Python future.
+            from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+            model.register_comm_hook(model.process_group, fp16_compress_hook)
+        else:
+            register_builtin_hook(model, comm_hook_type)
+
+    setattr(distributed_c10d, SET_TIMEOUT_FUNCTION, set_link_timeout)
+    setattr(DistributedDataParallel, BUILTIN_HOOK_METHOD, register_hook)
 
 
 def _named_place(url: str, rank: int, world_size: int) -> tuple[int, int]:

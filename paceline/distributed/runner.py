@@ -307,9 +307,9 @@ class Runner:
                 if call.deadline_s < math.inf and not call.missing.isdisjoint(sending):
                     self._start_timeout(call)
                 if self.now_s >= call.deadline_s:
-                    what = f"rank {self.rank} has timed out after {call.timeout_s:g} s at {call}"
+                    what = f"rank {self.rank} has waited {call.timeout_s:g} s for {_names(call.missing)} at {call}"
                     fix = "if that rank is only slow, raise the timeout of init_process_group"
-                    self._release(call, RanksMissing(f"{what}, waiting for {_names(call.missing)}", fix, call.missing))
+                    self._release(call, RanksMissing(f"Timed out: {what}", fix, call.missing))  # Gloo's words.
 
     def _start_timeout(self, call: Call) -> None:
         call.deadline_s = self.now_s + call.timeout_s + TICK_S  # The clock may be one tick behind.

@@ -228,7 +228,7 @@ def test_a_timeout_names_the_missing_rank_and_spares_a_receive_that_nobody_waits
     world.runners[0].pass_time(4)
     assert not works[0].is_completed()
     world.runners[0].pass_time(1000)
-    with pytest.raises(CollectiveError, match=r"rank 0 has timed out after 5 s at barrier .*, waiting for rank 2"):
+    with pytest.raises(CollectiveError, match="Timed out: rank 0 has waited 5 s for rank 2 at barrier"):
         works[0].wait()
     assert not receive.is_completed()
 

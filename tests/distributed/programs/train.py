@@ -105,6 +105,17 @@ def with_hooks_under_join():
     return results
 
 
+def with_builtin_hooks():
+    """Halves and quarters have the same sum in float16, in any order."""
+    gradients = []
+    for kind in dist.BuiltinCommHookType.ALLREDUCE, dist.BuiltinCommHookType.FP16_COMPRESS:
+        model = DistributedDataParallel(nn.Linear(2, 1, bias=False))
+        model._register_builtin_comm_hook(kind)
+        model(torch.tensor([0.5, 0.25]) * dist.get_rank() * dist.get_world_size()).sum().backward()
+        gradients.append(model.module.weight.grad)
+    return gradients
+
+
 def with_questions_to_the_group():
     rank, size = dist.get_rank(), dist.get_world_size()
     group = dist.new_group(timeout=timedelta(seconds=30), group_desc="metrics")
