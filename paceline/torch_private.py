@@ -358,7 +358,8 @@ SET_TIMEOUT_FUNCTION = "_set_pg_timeout"
 """Functions of `torch.distributed.distributed_c10d` that paceline replaces."""
 
 BUILTIN_HOOK_METHOD = "_register_builtin_comm_hook"
-"""A method of `DistributedDataParallel` that `--ddp` replaces."""
+JOIN_WORK_METHOD = "_set_forward_pass_work_handle"
+"""Methods of `DistributedDataParallel` and of its `Reducer` that `--ddp` replaces."""
 
 work_from_future = _find("torch._C._distributed_c10d:_create_work_from_future")
 
@@ -436,6 +437,7 @@ ATTRIBUTES = {
     "torch._C:_FunctionBase": "_sequence_nr",
     "torch.distributed:ProcessGroup": "_get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "_Options",
+    "torch.distributed:Reducer": "_set_forward_pass_work_handle",
     "torch.distributed:ProcessGroupGloo._Options": "_devices _timeout",
     "torch.distributed.distributed_c10d": (
         "_new_process_group_helper _object_to_tensor _set_pg_timeout _tensor_to_object _world"

@@ -2,7 +2,7 @@
 
 `register_backend` adds the backend, but PyTorch builds "gloo" and "nccl" before it looks at added ones, and refuses a
 second handler for "env://". So this replaces the two functions of `distributed_c10d` through which all groups pass.
-Two more need one of PyTorch's C++ backends.
+Three more expect a backend that is written in C++.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ from paceline.distributed.store import LinkStore
 from paceline.errors import ScriptError
 from paceline.torch_private import (
     BUILTIN_HOOK_METHOD,
+    JOIN_WORK_METHOD,
     NEW_GROUP_FUNCTION,
     SET_TIMEOUT_FUNCTION,
     check_torch,
     record_backend,
+    work_from_future,
 )
 
 OWN_PROCESSES_FIX = (
@@ -95,8 +97,7 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
         if isinstance(group, LinkGroup):
             # Programs choose their tensors' device by `get_backend()`, so it keeps the name that they have given.
             record_backend(group, named, str(config))
-            if "gloo" in backends:  # Its constructor waits for all members.
-                group.barrier().wait()
+            group.greet(waits="gloo" in backends)
         return group, store
 
     vars(distributed_c10d).update({"rendezvous": rendezvous, NEW_GROUP_FUNCTION: new_link_group})
@@ -106,6 +107,7 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
 def _replace_users_of_native_backends() -> None:
     set_timeout = getattr(distributed_c10d, SET_TIMEOUT_FUNCTION)
     register_builtin_hook = getattr(DistributedDataParallel, BUILTIN_HOOK_METHOD)
+    set_join_work = getattr(dist.Reducer, JOIN_WORK_METHOD)
 
     @functools.wraps(set_timeout)
     def set_link_timeout(timeout: timedelta, group: Any = None) -> None:
@@ -124,6 +126,11 @@ def _replace_users_of_native_backends() -> None:
         else:
             register_builtin_hook(model, comm_hook_type)
 
+    def set_lasting_join_work(reducer: dist.Reducer, work: dist.Work, has_fixed_size: bool) -> None:
+        # The reducer would keep only the C++ part of a Python object, and wait for that for ever.
+        set_join_work(reducer, work_from_future(work.get_future()), has_fixed_size)
+
+    setattr(dist.Reducer, JOIN_WORK_METHOD, set_lasting_join_work)
     setattr(distributed_c10d, SET_TIMEOUT_FUNCTION, set_link_timeout)
     setattr(DistributedDataParallel, BUILTIN_HOOK_METHOD, register_hook)
 

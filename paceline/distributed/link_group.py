@@ -20,6 +20,9 @@ from paceline.distributed.process_group import BACKEND, CollectiveGroup, Options
 from paceline.distributed.runner import Runner
 from paceline.distributed.work import Work, never_compiled
 
+GREETING_TAG = -1
+"""Programs cannot use a negative tag with Gloo."""
+
 
 @never_compiled
 class LinkGroup(CollectiveGroup):
@@ -43,6 +46,19 @@ class LinkGroup(CollectiveGroup):
         self._name = ""
         self._description = ""
         self._coalesced: list[Work] | None = None
+
+    def greet(self, waits: bool) -> None:
+        """Tell the other members that this one has created the group.
+
+        Args:
+            waits: Whether to wait for theirs, as Gloo does and NCCL does not. The members may have named either.
+        """
+        nothing = [torch.empty(0, dtype=torch.uint8, device="cpu")]
+        others = [rank for rank in range(self.size()) if rank != self.rank()]
+        for rank in others:
+            self.send(nothing, rank, GREETING_TAG)
+        for rank in others if waits else []:
+            self.recv(nothing, rank, GREETING_TAG).wait()
 
     # Calls ------------------------------------------------------------------------------------------------------------
 

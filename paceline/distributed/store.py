@@ -41,6 +41,10 @@ class LinkStore(dist.Store):
     def set(self, key: str, value: str | bytes) -> None:
         self._ask("set", [key], value=_as_bytes(value))
 
+    def append(self, key: str, value: str | bytes) -> None:
+        """PyTorch's fallback would lose one of two equal values that ranks append at the same time."""
+        self._ask("append", [key], value=_as_bytes(value))
+
     def get(self, key: str) -> bytes:
         return self._ask("get", [key]).value
 

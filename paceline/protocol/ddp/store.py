@@ -43,6 +43,8 @@ class KeyValueStore:
         match request.method:
             case "set":
                 values[key] = request.value
+            case "append":
+                values[key] = values.get(key, b"") + request.value
             case "get":
                 return StoreReply(request.number, value=values.get(key, b""))
             case "add":

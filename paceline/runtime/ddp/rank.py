@@ -124,7 +124,7 @@ class RankConnection:
         sock = transport.connect_to_server(run.address, run.token, ATTEMPT_S)
         self._links = links = MachineLinks(job, sock, run.address, run.token, hello, str(channel.folder.parent))
         self.runner = Runner(place.rank, self)
-        self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE), lambda: self.runner.now_s)
+        self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE), self._now_s)
         links.on_message = self._on_message
         links.on_server = self._on_server
         links.on_lost = self._fail
@@ -140,7 +140,7 @@ class RankConnection:
         if self._error is not None:
             raise self._error
 
-    # For the runner ---------------------------------------------------------------------------------------------------
+    # For the runner and the store -------------------------------------------------------------------------------------
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         self._links.post(peer, topic, payload)
@@ -154,6 +154,12 @@ class RankConnection:
             if not streams[peer].is_flushed:
                 self.post(peer, FLUSH, b"")
         self._wait_until(lambda: all(streams[peer].is_flushed for peer in self._peers))
+
+    def _now_s(self) -> float:
+        """Read the runner's clock. It stops for good once the links are lost, so that raises their error."""
+        if self._error is not None:
+            raise self._error
+        return self.runner.now_s
 
     @property
     def _peers(self) -> set[int]:

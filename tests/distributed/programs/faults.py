@@ -103,7 +103,7 @@ def sends_and_leaves():
 def starts_anew():
     """A group's name returns with other ranks, and an exit handler that is older than the group still uses it."""
     for ranks in [0], [0, 1]:
-        group = dist.new_group(ranks)
+        group = dist.new_group(ranks, backend="nccl" if RANK else "gloo")  # As with a GPU on only one machine.
         if RANK in ranks:
             dist.barrier(group)
         dist.destroy_process_group()

@@ -77,11 +77,12 @@ def with_sparse_rows():
 def with_uneven_inputs():
     model = DistributedDataParallel(new_model())
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    with model.join():
-        for _ in range(2 + dist.get_rank()):
-            model(torch.ones(1, 20)).sum().backward()
-            optimizer.step()
-            optimizer.zero_grad()
+    for divides_by_all in True, False:
+        with model.join(divide_by_initial_world_size=divides_by_all):
+            for _ in range(2 + dist.get_rank()):
+                model(torch.ones(1, 20)).mean().div(100).backward()
+                optimizer.step()
+                optimizer.zero_grad()
     return model.state_dict()
 
 
