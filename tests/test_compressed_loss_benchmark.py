@@ -47,7 +47,8 @@ def test_a_sender_keeps_what_it_has_not_sent(codec: str) -> None:
     sender = Sender(codec)
     sent = torch.stack([sender.transmit(0, gradient) for gradient in gradients])
     assert not torch.equal(sent, gradients)
-    torch.testing.assert_close(sent.sum(0) + sender.residuals[0].view(30, 50), gradients.sum(0), atol=0.05, rtol=0)
+    [residual] = sender.residuals.state_dict()["residuals"]
+    torch.testing.assert_close(sent.sum(0) + residual.view(30, 50), gradients.sum(0), atol=0.05, rtol=0)
 
 
 def test_the_lost_share_compares_runs_with_the_same_seed() -> None:

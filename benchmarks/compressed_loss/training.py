@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from benchmarks.compressed_loss.tasks import Examples, Task
 from paceline.codecs import sums
 from paceline.codecs.core import parse
+from paceline.codecs.residuals import Residual, Residuals
 
 MACHINES = 2
 STEPS = 100
@@ -32,7 +33,7 @@ class Sender:
 
     def __init__(self, codec: str) -> None:
         self.codec = parse(codec)
-        self.residuals: dict[int, Tensor] = {}
+        self.residuals = Residuals()
 
     def transmit(self, index: int, gradient: Tensor) -> Tensor:
         """Return the gradient of the parameter with this index, as every machine decodes it."""
@@ -40,8 +41,10 @@ class Sender:
             return gradient
         # No block of a codec spans two tensors, so a bucket for each tensor gives the same values as larger buckets.
         term = gradient.flatten()
-        payload, [residual] = sums.encode_terms(self.codec, [term], [self.residuals.get(index)])
-        self.residuals[index] = residual
+        carried, [source_norm] = self.residuals.carry([(index, 0)], [term])
+        payload, [residual] = sums.encode_terms(self.codec, [term], carried)
+        self.residuals.propose({(index, 0): Residual(residual, source_norm)})
+        self.residuals.commit()
         decoded = torch.empty_like(term)
         sums.decode_terms(self.codec, payload, [decoded])
         return decoded.view_as(gradient)

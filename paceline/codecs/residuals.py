@@ -1,12 +1,14 @@
-"""The error feedback of a compressed gradient sum, which counts only the gradients that an optimizer has applied."""
+"""The error feedback of a compressed gradient sum, which leaves out what the program has not applied."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
-from typing import Any
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
+from paceline.codecs import feedback_limit
 from paceline.codecs.sums import RESIDUAL_DTYPE
 from paceline.torch_private import foreach_mul
 
@@ -14,16 +16,24 @@ Key = tuple[int, int]
 """The index of a tensor or a bucket, and the number of its slice."""
 
 
+class Residual(NamedTuple):
+    """The flat `values` that compression has rounded off a term, and their source norm for `feedback_limit`."""
+
+    values: Tensor
+    source_norm: Tensor
+
+
 class Residuals:
     """Holds what compression has rounded off one member's terms, so that its next terms can include it.
 
     A finished sum calls `propose`. The optimizer's step then calls `commit`, and a skipped step `roll_back`, so that
-    nothing of a rejected gradient reaches a later step. The tensors are never changed in place.
+    nothing of a rejected gradient reaches a later step. For what these calls do not show, such as clipping, `carry`
+    keeps each residual in proportion to its term. The tensors are never changed in place.
     """
 
     def __init__(self) -> None:
-        self._committed: dict[Key, Tensor] = {}
-        self._pending: dict[Key, Tensor] = {}
+        self._committed: dict[Key, Residual] = {}
+        self._pending: dict[Key, Residual] = {}
         self._read_loss_scale: Callable[[], float] | None = None
         self._loss_scale = 1.0
         """The factor by which the gradients behind the residuals were scaled."""
@@ -32,14 +42,40 @@ class Residuals:
     def pending_indices(self) -> set[int]:
         return {index for index, _ in self._pending}
 
-    def get(self, key: Key, term: Tensor) -> Tensor | None:
-        """Return the residual to add to a flat term. One that was saved for another size is ignored."""
-        found = self._pending.get(key, self._committed.get(key))
-        if found is None or len(found) != len(term):
-            return None
-        return found if found.device == term.device else found.to(term.device)
+    def carry(self, keys: Sequence[Key | None], terms: Sequence[Tensor]) -> tuple[list[Tensor | None], Tensor]:
+        """Return what to add to the terms of a bucket. The host does not wait for an accelerator.
 
-    def propose(self, residuals: Mapping[Key, Tensor]) -> None:
+        Args:
+            keys: The key of each term, or None for a term that must get no residual.
+            terms: The flat terms, which have one dtype and device.
+
+        Returns:
+            Each term's residual if it has one, and the source norms of the residuals that the sum will leave.
+        """
+        norms = feedback_limit.norms(terms)
+        found = list(map(self._find, keys, terms))
+        zero = norms.new_zeros(())
+        source_norms = torch.stack([zero if each is None else each.source_norm for each in found])
+        factors, next_norms = feedback_limit.limit(source_norms, norms)
+        are_whole = (factors == 1).tolist() if factors.is_cpu else [False] * len(found)
+        carried: list[Tensor | None] = []
+        for each, factor, is_whole in zip(found, factors, are_whole, strict=True):
+            if each is None:
+                carried.append(None)
+            else:
+                carried.append(each.values if is_whole else each.values * factor)
+        return carried, next_norms
+
+    def _find(self, key: Key | None, term: Tensor) -> Residual | None:
+        """Return a residual on its term's device. One that was saved for another size is ignored."""
+        found = None if key is None else self._pending.get(key, self._committed.get(key))
+        if found is None or len(found.values) != len(term):
+            return None
+        if found.values.device == found.source_norm.device == term.device:
+            return found
+        return Residual(found.values.to(term.device), found.source_norm.to(term.device))
+
+    def propose(self, residuals: Mapping[Key, Residual]) -> None:
         """Take the residuals of a finished sum. A further sum of the same step continues from them."""
         self._pending.update(residuals)
 
@@ -63,12 +99,13 @@ class Residuals:
                 self.clear()
             return
         for residuals in (self._committed, self._pending):
-            for device in {each.device for each in residuals.values()}:
-                keys = [key for key, each in residuals.items() if each.device == device]
-                kept = foreach_mul([residuals[key] for key in keys], condition.to(device, RESIDUAL_DTYPE))
-                residuals.update(zip(keys, kept, strict=True))
+            for device in {each.values.device for each in residuals.values()}:
+                keys = [key for key, each in residuals.items() if each.values.device == device]
+                kept = foreach_mul([residuals[key].values for key in keys], condition.to(device, RESIDUAL_DTYPE))
+                for key, values in zip(keys, kept, strict=True):
+                    residuals[key] = residuals[key]._replace(values=values)
 
-    def _take_pending(self, indices: Container[int] | None) -> dict[Key, Tensor]:
+    def _take_pending(self, indices: Container[int] | None) -> dict[Key, Residual]:
         keys = [key for key in self._pending if indices is None or key[0] in indices]
         return {key: self._pending.pop(key) for key in keys}
 
@@ -81,22 +118,31 @@ class Residuals:
         self._read_loss_scale = read
 
     def rescale(self) -> None:
-        """Bring the residuals to the current loss scale. Call this once before a sum's first `get`."""
+        """Bring the residuals to the current loss scale. Call this once before a sum's first `carry`."""
         if self._read_loss_scale is None or (scale := self._read_loss_scale()) == self._loss_scale:
             return
         factor = scale / self._loss_scale if self._loss_scale else 0.0
         self._loss_scale = scale
         for residuals in filter(None, (self._committed, self._pending)):
-            residuals.update(zip(list(residuals), foreach_mul(list(residuals.values()), factor), strict=True))
+            values = foreach_mul([each.values for each in residuals.values()], factor)
+            norms = foreach_mul([each.source_norm for each in residuals.values()], factor)
+            residuals.update(zip(list(residuals), map(Residual, values, norms), strict=True))
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Return the committed residuals at the current loss scale, with which a resumed script continues."""
         self.rescale()
-        return {"keys": [list(key) for key in self._committed], "residuals": list(self._committed.values())}
+        norms = [each.source_norm for each in self._committed.values()]
+        return {
+            "keys": [list(key) for key in self._committed],
+            "residuals": [each.values for each in self._committed.values()],
+            "source_norms": torch.stack([each.to(norms[0].device) for each in norms]) if norms else [],
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._committed = dict(zip(map(tuple, state["keys"]), state["residuals"], strict=True))
+        # The checkpoints of earlier releases have no norms, so their residuals return in full.
+        norms = state.get("source_norms", torch.zeros(len(state["keys"]), dtype=torch.float32, device="cpu"))
+        self._committed = dict(zip(map(tuple, state["keys"]), map(Residual, state["residuals"], norms), strict=True))
         self._pending = {}
         self._read_loss_scale = None  # The script restores its scaler too, and the next step names it again.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from typing import Any
 
 import torch
@@ -18,18 +19,32 @@ from paceline.model.tensor_bytes import as_bytes, dtype_name, flat, from_bytes
 _parse = functools.lru_cache(codecs.parse)
 
 
-def compress(codec: str, delta: Tensors, residuals: dict[str, Any]) -> tuple[Tensors, dict[str, Any]]:
-    """Return the tensors to send, and the next residuals for error feedback. The arguments are not modified."""
-    sent, remaining = dict(delta), {}
+def compress(
+    codec: str, delta: Tensors, residuals: dict[str, Any], unclipped_norm: float = math.inf
+) -> tuple[Tensors, dict[str, Any]]:
+    """Return the tensors to send, and the next residuals for error feedback. The arguments are not modified.
+
+    Args:
+        codec: The codec's name.
+        delta: The update.
+        residuals: The second result of the call for the last accepted update.
+        unclipped_norm: The largest norm of an update that the server is sure to apply in full.
+    """
+    sent = dict(delta)
+    states = {}
     for name, values in delta.items():
         # A codec could hide a NaN from the server's validation, so such a tensor stays as it is.
         if (form := _form(codec, values)) is not None and values.isfinite().all():
-            state = error_feedback.FeedbackState(*residuals.get(name, ()))
-            parts, state = error_feedback.encode(_parse(codec), flat(values), form, state)
+            [state] = error_feedback.limited([error_feedback.FeedbackState(*residuals.get(name, ()))], [flat(values)])
+            parts, states[name] = error_feedback.encode(_parse(codec), flat(values), form, state)
             payload = bytearray().join(map(as_bytes, parts))
             sent[name] = from_bytes(payload, torch.uint8, [len(payload)])
-            if state.error is not None:
-                remaining[name] = state.error, state.codec_state
+    share = error_feedback.applied_share(states.values(), unclipped_norm)
+    remaining = {
+        name: (each.error, each.codec_state, each.source_norm, share)
+        for name, each in states.items()
+        if each.error is not None
+    }
     return sent, remaining
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from math import prod
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paceline.codecs import REGISTRY, Codec, Form, PowerSGD, RandK, SparseTwoBit, TopK, kernels, label, parse
+from paceline.codecs import REGISTRY, Codec, Form, Int4, PowerSGD, RandK, SparseTwoBit, TopK, kernels, label, parse
 from paceline.codecs.core import BLOCK
 from paceline.codecs.error_feedback import FeedbackState, encode
 from paceline.codecs.quantization import Quantized
@@ -20,6 +21,7 @@ from paceline.costs.units import Count, Share
 from paceline.errors import FrameError, JobError
 from paceline.exchange.servers.compression import ChunkCodec
 from paceline.model.layout import lay_out
+from paceline.model.serialization import state_dicts
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_of
 
@@ -212,6 +214,24 @@ def test_a_matrix_of_low_rank_arrives_whole(rows: int, columns: int, seed: int) 
     first, kept = sent(PowerSGD(rank=2), matrix)  # less exact where it begins from a bad direction
     second, _ = sent(PowerSGD(rank=2), matrix, kept)
     assert torch.allclose(first + second, 2 * matrix, atol=1e-3)
+
+
+def test_the_rest_of_a_clipped_spike_shrinks_after_a_resume_with_other_chunks() -> None:
+    coded = ChunkCodec(Int4(), spec := spec_of([(400, 400)], "float32", Int4()))
+    chunks = lay_out(spec, 2, 100_000).chunks
+    kept = {}
+    for chunk in chunks:
+        _, residuals = coded.encode(chunk, None, 1e4 * random(chunk.numel), {})
+        kept[chunk.index] = {position: replace(each, applied_share=1e-4) for position, each in residuals.items()}
+    state = state_dicts.from_bytes(state_dicts.EncodedState(coded.pack(chunks, kept), "x").to_bytes())
+    for index, residuals in coded.unpack(chunks, state).items():
+        assert (residuals[0].source_norm, residuals[0].applied_share) == (kept[index][0].source_norm, 1e-4)
+
+    [whole] = lay_out(spec, 1, 10**7).chunks
+    coded = ChunkCodec(Int4(), spec)
+    values = random(whole.numel)
+    blobs, _ = coded.encode(whole, None, values, coded.unpack([whole], state)[whole.index])
+    assert (coded.decode(b"".join(map(as_bytes, blobs)), whole, [0]) - values).norm() < 0.3 * values.norm()
 
 
 def bytes_of(shapes: list[tuple[int, ...]], codec: Codec) -> int:

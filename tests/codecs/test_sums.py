@@ -5,10 +5,10 @@ import math
 import pytest
 import torch
 
-from paceline.codecs import Form, kernels, parse, sums
+from paceline.codecs import Form, feedback_limit, kernels, parse, sums
 from paceline.codecs.automatic import AutoCodec, SumTimes, hint_line
 from paceline.codecs.quantization import pack_bits, unpack_bits
-from paceline.codecs.residuals import Residuals
+from paceline.codecs.residuals import Residual, Residuals
 from paceline.costs import codecs as costs
 from paceline.errors import FrameError
 from paceline.model.serialization import state_dicts
@@ -117,25 +117,66 @@ def test_the_planner_knows_the_sizes(kind):
     assert sums.sent_bytes(kind, [torch.empty(64, 1024)]) == costs.dense(64 * 1024, kind)
 
 
-def test_residuals_follow_steps_skips_and_the_loss_scale():
-    one = torch.ones(4, dtype=sums.RESIDUAL_DTYPE)
-    scale = 8.0
+ONE = torch.ones(4, dtype=sums.RESIDUAL_DTYPE)
+
+
+def carried(residuals, size=1.0, index=0):
+    """Return what a term gets whose four values have this size."""
+    return residuals.carry([(index, 0)], [torch.full((4,), size)])[0][0]
+
+
+def left_by(size):
+    """Return a store with a residual of ones, which a term of this size has left."""
     residuals = Residuals()
-    residuals.propose({(0, 0): one, (1, 0): one})
+    _, [source_norm] = residuals.carry([(0, 0)], [torch.full((4,), size)])
+    residuals.propose({(0, 0): Residual(ONE, source_norm)})
+    residuals.commit()
+    return residuals
+
+
+def resumed(state):
+    residuals = Residuals()
+    residuals.load_state_dict(state_dicts.from_bytes(state_dicts.EncodedState(state, "x").to_bytes()))
+    return residuals
+
+
+def test_residuals_follow_steps_skips_and_the_loss_scale():
+    scale = 8.0
+    residual = Residual(ONE, torch.tensor(16.0))
+    residuals = Residuals()
+    residuals.propose({(0, 0): residual, (1, 0): residual})
     residuals.follow_loss_scale(lambda: scale)
     residuals.commit([0])
     residuals.roll_back()
-    assert residuals.get((1, 0), one) is None
+    assert carried(residuals, index=1) is None
 
-    residuals.propose({(0, 0): 99 * one})
-    assert torch.equal(residuals.get((0, 0), one), 99 * one)
+    residuals.propose({(0, 0): residual._replace(values=99 * ONE)})
+    assert torch.equal(carried(residuals, 8.0), 99 * ONE)
     residuals.roll_back()
-    scale = 4.0
-    resumed = Residuals()
-    resumed.load_state_dict(state_dicts.from_bytes(state_dicts.EncodedState(residuals.state_dict(), "x").to_bytes()))
-    for each in residuals, resumed:
+    scale = 0.5
+    for each in resumed(residuals.state_dict()), residuals:
         each.rescale()
-        assert torch.equal(each.get((0, 0), one), one / 2)
+        assert torch.equal(carried(each, 0.5), ONE / 16)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "factor"),
+    [(1.0, 1e6, 1), (4.0, 1.0, 1), (8.0, 1.0, 1 / 4), (1024.0, 1.0, 1 / 1024), (1.0, 0.0, 0), (0.0, 0.0, 1)]
+    + [(bad, 1.0, 0) for bad in (math.inf, math.nan)],
+)
+def test_a_residual_shrinks_with_a_much_smaller_term_also_after_a_resume(before, now, factor):
+    residuals = left_by(before)
+    for each in residuals, resumed(residuals.state_dict()):
+        assert torch.equal(carried(each, now), factor * ONE)
+
+
+def test_a_checkpoint_may_have_no_norms_or_no_residuals():
+    assert torch.equal(carried(resumed({"keys": [[0, 0]], "residuals": [ONE]}), 1e-6), ONE)
+    assert carried(resumed(Residuals().state_dict())) is None
+
+
+def test_the_norm_of_a_float16_term_may_exceed_its_range():
+    assert feedback_limit.norms([torch.full((4,), 60_000.0, dtype=torch.float16)]).tolist() == [120_000]
 
 
 def choices(bits_per_s, members=2, parameters=4_700_000, compute_s=1.75, overlap_s=0.59):

@@ -341,6 +341,24 @@ def test_error_feedback_loses_nothing_to_drops_or_restarts(tmp_path, codec):
     torch.testing.assert_close(first + rest, change, atol=1e-3, rtol=0)
 
 
+@pytest.mark.parametrize("codec", ["topk:25%", "int4"])
+@pytest.mark.parametrize("guard", [{"clip_norm": 40.0}, {"aggregator": "median"}], ids=str)
+def test_the_rest_of_a_clipped_or_outvoted_update_is_not_sent_later(tmp_path, codec, guard):
+    change = torch.randn(32, 32, generator=torch.Generator().manual_seed(0))
+    weights = {"weight": torch.zeros(32, 32)}
+
+    def send(round, scale):
+        def train(worker):
+            worker.prepare(nn.Linear(32, 32, bias=False)).weight.data += change * scale
+
+        site = Site(train, "a", folder=tmp_path)
+        delta = ask(site, weights=weights, round=round, accepted=round - 1, codec=codec, **guard).delta
+        return decompress(codec, delta, weights)["weight"]
+
+    send(1, 1e4)
+    assert (send(2, 1) - change).norm() < 1.2 * change.norm()
+
+
 def test_only_the_client_chooses_its_random_numbers():
     def draws(own, store=None, **given):
         found = []

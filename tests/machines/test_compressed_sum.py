@@ -136,3 +136,24 @@ def test_a_sparse_gradient_stays_exact(size):
     for gradient in Network(size).run(script):
         assert gradient.indices().tolist() == [list(range(1, size))]
         assert torch.equal(gradient.values(), torch.arange(256.0).expand(size - 1, 256))
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("codec", ["8bit", "int2", "sign"])
+def test_the_rounding_error_of_a_clipped_spike_does_not_reach_the_next_step(size, codec):
+    def values(rank, step):
+        return torch.randn(48, 128, generator=torch.Generator().manual_seed(10 * rank + step))
+
+    def script(mesh):
+        leaves = {0: nn.Parameter(torch.zeros(48, 128))}
+        total = compressed_sum(mesh, codec)
+        for step, factor in enumerate([1, 1e4 if mesh.rank == 1 else 1, 1]):
+            with total.collecting(leaves, is_last=True):
+                leaves[0].backward(factor * values(mesh.rank, step))
+            total.finish(1)
+            [gradient] = take_gradients(total, leaves)
+        return gradient
+
+    first, *others = Network(size).run(script)
+    assert all(torch.equal(first, other) for other in others)
+    assert relative_error(first, sum(values(rank, 2) for rank in range(size))) < 2 * ERRORS[codec]

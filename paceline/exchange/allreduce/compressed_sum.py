@@ -18,8 +18,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from paceline.codecs import Codec, sums
-from paceline.codecs.residuals import Residuals
+from paceline.codecs import Codec, feedback_limit, sums
+from paceline.codecs.residuals import Residual, Residuals
 from paceline.exchange.groups.base import PeerGroup
 from paceline.torch_private import foreach_copy_
 
@@ -45,6 +45,7 @@ class SentBucket:
     Attributes:
         terms: Its gradients.
         residual: What compression has rounded off, in the layout of `sums.join`.
+        source_norms: The source norm of each term's residual.
         own: This member's part of what it adds up: its payload if there are two members, or else its own slice,
             which holds the gradients plus their residuals.
         received: The payloads of the other members, in rank order.
@@ -52,6 +53,7 @@ class SentBucket:
 
     terms: Sequence[Term]
     residual: Tensor
+    source_norms: Tensor
     own: Tensor
     received: Tensor
 
@@ -76,7 +78,8 @@ class CompressedSum:
         """Compress a bucket on its device, and start to exchange it. This does not wait for the device."""
         if not terms:
             return
-        carried = [self._residuals.get((term.key, 0), term.values) if term.is_present else None for term in terms]
+        keys = [(term.key, 0) if term.is_present else None for term in terms]
+        carried, source_norms = self._residuals.carry(keys, [term.values for term in terms])
         values = self._join(terms, carried)
         if self._group.size == 2:
             own = sums.encode(self._codec, values)
@@ -85,7 +88,8 @@ class CompressedSum:
             slices = list(values.view(self._group.size, -1))
             own = slices.pop(self._group.rank).clone()
             sent = torch.stack([sums.encode(self._codec, each) for each in slices])
-        self._buckets.append(SentBucket(terms, values.to(sums.RESIDUAL_DTYPE), own, self._exchange(sent)))
+        residual = values.to(sums.RESIDUAL_DTYPE)
+        self._buckets.append(SentBucket(terms, residual, source_norms, own, self._exchange(sent)))
 
     def send_exact(self, gradients: Sequence[Tensor], weight: float) -> None:
         """Start to sum the flat gradients that the codec leaves alone, with one operation for each dtype."""
@@ -165,8 +169,12 @@ class CompressedSum:
     def _store(self, bucket: SentBucket, average: Tensor) -> None:
         gradients = [term.values for term in bucket.terms]
         foreach_copy_(gradients, self._split(average, gradients))
-        residuals = zip(bucket.terms, self._split(bucket.residual, gradients), strict=True)
-        self._residuals.propose({(term.key, 0): residual for term, residual in residuals if term.is_present})
+        source_norms = bucket.source_norms
+        if self._group.size != 2:  # The residuals include an error of the average, and so of other members' spikes.
+            source_norms = torch.maximum(source_norms, feedback_limit.norms(gradients))
+        residuals = map(Residual, self._split(bucket.residual, gradients), source_norms)
+        pairs = zip(bucket.terms, residuals, strict=True)
+        self._residuals.propose({(term.key, 0): residual for term, residual in pairs if term.is_present})
 
     def _split(self, joined: Tensor, gradients: Sequence[Tensor]) -> list[Tensor]:
         """Return the part of each gradient, without the padding that made the slices equal."""

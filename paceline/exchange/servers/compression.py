@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from paceline.codecs import Codec, Form, Plain, label, parse
-from paceline.codecs.error_feedback import FeedbackState, encode
+from paceline.codecs.error_feedback import FeedbackState, encode, limited
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import FrameError, JobError
 from paceline.model.layout import ITEMSIZES, Chunk
@@ -24,9 +25,18 @@ Residuals = Mapping[int, FeedbackState]
 def offloaded(residuals: Residuals) -> Residuals:
     """Move the errors to temporary files if this process leads a split worker."""
     return {
-        position: each if each.error is None else FeedbackState(offload(each.error), each.codec_state, each.spare)
+        position: each if each.error is None else replace(each, error=offload(each.error))
         for position, each in residuals.items()
     }
+
+
+def _restored(saved: Mapping[str, Any], start: int, stop: int, keeps_codec_state: bool) -> FeedbackState:
+    """Return the state of a slice from that of its tensor, which may have been saved with other slices."""
+    # The checkpoints of earlier releases list no sources, so their residuals return in full.
+    sources = [(norm, share) for first, end, norm, share in saved.get("sources", ()) if first < stop and start < end]
+    source_norm, applied_share = max(sources, default=(0.0, 1.0))
+    error = offload(saved["error"][start:stop].clone())
+    return FeedbackState(error, saved["own"] if keeps_codec_state else None, source_norm, applied_share)
 
 
 class ChunkCodec:
@@ -61,13 +71,16 @@ class ChunkCodec:
             return [values], kept
         positions = range(len(forms)) if present is None else present
         blobs, after = [], dict(kept)
-        for position, part in zip(positions, values.split([chunk.slices[i].numel for i in positions]), strict=True):
+        parts = values.split([chunk.slices[i].numel for i in positions])
+        states = [after.pop(position, FeedbackState()) for position in positions]
+        if self._codec.feedback:
+            states = limited(states, parts)
+        for position, part, state in zip(positions, parts, states, strict=True):
             if (form := forms[position]) is None:
                 # An earlier codec may have left an error, which leaves with the first uncompressed gradient.
-                error = after.pop(position, FeedbackState()).error
-                blobs.append(part if error is None else (part + error).to(part.dtype))
+                blobs.append(part if state.error is None else (part + state.error).to(part.dtype))
             else:
-                coded, after[position] = encode(self._codec, part, form, kept.get(position, FeedbackState()))
+                coded, after[position] = encode(self._codec, part, form, state)
                 blobs += coded
         return blobs, after
 
@@ -81,8 +94,9 @@ class ChunkCodec:
                 if each.error is not None:
                     if tensor.name not in found:
                         error = offload(torch.zeros(tensor.numel, dtype=each.error.dtype, device="cpu"))
-                        found[tensor.name] = {"error": error, "own": each.codec_state}
+                        found[tensor.name] = {"error": error, "own": each.codec_state, "sources": []}
                     found[tensor.name]["error"][part.start : part.stop] = each.error
+                    found[tensor.name]["sources"].append([part.start, part.stop, each.source_norm, each.applied_share])
         return {"codec": label(self._codec), "kept": found}
 
     def unpack(self, chunks: Sequence[Chunk], state: Mapping[str, Any]) -> dict[int, Residuals]:
@@ -90,9 +104,7 @@ class ChunkCodec:
         same, found = state["codec"] == label(self._codec), state["kept"]
         return {
             chunk.index: {
-                position: FeedbackState(
-                    offload(each["error"][part.start : part.stop].clone()), each["own"] if same else None
-                )
+                position: _restored(each, part.start, part.stop, same)
                 for position, part in enumerate(chunk.slices)
                 if chunk.kind == "param" and (each := found.get(self._tensors[part.tensor].name))
             }

@@ -21,12 +21,13 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from paceline.codecs.error_feedback import applied_share
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.server_links import ShardFrame
 from paceline.exchange.common.gradient_changes import SentGradient
@@ -253,12 +254,19 @@ class Pusher:
 
     # After the step ---------------------------------------------------------------------------------------------------
 
-    def commit_residuals(self, optimizer_index: int) -> None:
-        """Keep this step's residuals. Those of a resent or discarded gradient must not enter the next one."""
-        for chunk in self._optimizer_chunks[optimizer_index]:
-            sent = self._sent.get(chunk.index)
-            if sent is not None:
-                self._residuals[chunk.index] = sent.residuals
+    def commit_residuals(self, optimizer_index: int, unclipped_norm: float) -> None:
+        """Keep this step's residuals. Those of a resent or discarded gradient must not enter the next one.
+
+        Args:
+            optimizer_index: The optimizer that has stepped.
+            unclipped_norm: The largest norm of a gradient that the step's clipping would leave alone.
+        """
+        indices = [chunk.index for chunk in self._optimizer_chunks[optimizer_index] if chunk.index in self._sent]
+        states = [each for index in indices for each in self._sent[index].residuals.values()]
+        share = applied_share(states, unclipped_norm)
+        for index in indices:
+            residuals = self._sent[index].residuals.items()
+            self._residuals[index] = {position: replace(each, applied_share=share) for position, each in residuals}
 
     def reset(self, optimizer_index: int) -> None:
         """Prepare for an optimizer's next step."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -95,6 +96,8 @@ class ServerExchange(SwitchableExchange):
         """Whether `preset = "auto"` has switched to model deltas."""
         self._chooser: CodecChooser | None = None
         self._announced_codec = ""
+        self._unclipped_norms: dict[int, float] = {}
+        """By optimizer, the largest norm of a gradient that the clipping of its latest step would leave alone."""
         self._times = ExchangeTimes(0.0, 0.0, 0.0)
         self._sampler = WeightSampler(job.max_workers > 1 and job.on_mismatch != "ignore", is_stepped_here=False)
 
@@ -312,6 +315,8 @@ class ServerExchange(SwitchableExchange):
         if self._arrived.missing:  # not `wait`, which would rejoin after a timeout and let a stale gradient through
             self._puller.receive(frozenset(self._arrived.missing))
         self._observe_link()  # With full overlap, the last exchange has ended only now.
+        limits = [each for each in (contribution.max_norm, contribution.max_value) if each is not None]
+        self._unclipped_norms[contribution.part] = min(limits, default=math.inf)
         self._client.send(self._push(contribution))
         self._meter.sent()
         self._sent_s = time.perf_counter()
@@ -324,7 +329,7 @@ class ServerExchange(SwitchableExchange):
         release = self._client.run(self._protocol.collect(optimizer_index), self._execute)
         self._meter.released()
         if not release.discarded:
-            self._pusher.commit_residuals(optimizer_index)
+            self._pusher.commit_residuals(optimizer_index, self._unclipped_norms[optimizer_index])
             if self._chooser is not None:
                 self._chooser.expect(optimizer_index, Upload(*self._pusher.upload(optimizer_index), awaited_s))
         self._pusher.reset(optimizer_index)

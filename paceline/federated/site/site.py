@@ -262,7 +262,9 @@ class Site:
         update = msgspec.structs.replace(charge.update, traits=traits)
         if settings.codec != "none":
             residuals = history.accepted.get("residuals", {}).get(settings.codec, {})
-            delta, residuals = compression.compress(settings.codec, update.delta, residuals)
+            # A robust aggregator may leave out any value, and does not say which.
+            unclipped_norm = (settings.clip_norm or math.inf) if settings.aggregator == "mean" else 0.0
+            delta, residuals = compression.compress(settings.codec, update.delta, residuals, unclipped_norm)
             update = msgspec.structs.replace(update, delta=delta)
             state["residuals"] = {settings.codec: residuals} if residuals else {}
         sent = self._masking.mask(task, settings, update) if settings.secure_aggregation else update

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from paceline.codecs import label, parse, sums
-from paceline.codecs.residuals import Key, Residuals
+from paceline.codecs.residuals import Key, Residual, Residuals
 from paceline.model.tensor_bytes import dtype_name
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.buckets import BucketCoder, Contents, by_dtype_and_device, frame
@@ -43,7 +43,7 @@ class CompressingCoder(BucketCoder):
         self._place = [mesh.rank, mesh.size]
         """The rank and the number of machines for which the residuals were made."""
         self._sent: list[_SentBucket] = []
-        self._new_residuals: dict[Key, Tensor] = {}
+        self._new_residuals: dict[Key, Residual] = {}
         self._sparse: set[int] = set()
         self._is_active = False
         self.use(codec)
@@ -95,8 +95,9 @@ class CompressingCoder(BucketCoder):
         codec = self._codec
         terms = list(bucket.values())
         keys = [(index, part) for index in bucket]
-        payload, residuals = sums.encode_terms(codec, terms, list(map(self.residuals.get, keys, terms)))
-        self._new_residuals.update(zip(keys, residuals, strict=True))
+        carried, source_norms = self.residuals.carry(keys, terms)
+        payload, residuals = sums.encode_terms(codec, terms, carried)
+        self._new_residuals.update(zip(keys, map(Residual, residuals, source_norms), strict=True))
         self._sent.append(_SentBucket(part, list(bucket), payload))
         lengths = [term.numel() for term in terms]
         return frame([payload], Contents(dtype_name(terms[0].dtype), list(bucket), lengths, label(codec)))
