@@ -406,6 +406,11 @@ def communication_hook_name(ddp_model: Any) -> str | None:
     return ddp_model._get_ddp_logging_data().get("comm_hook")
 
 
+def unlist_communication_hook(ddp_model: Any) -> None:
+    """Keep a DDP model's newest communication hook out of its pickles and copies. Its reducer still calls the hook."""
+    ddp_model._comm_hooks.pop()
+
+
 # torch.compile. Importing `torch._dynamo` takes a second, so nothing here looks it up before it is needed.
 
 disable_compiler = _find("torch:_disable_dynamo")

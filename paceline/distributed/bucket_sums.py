@@ -103,11 +103,13 @@ class BucketSum:
         if self._compressed is not None:
             self._compressed.begin_average(self._shares)
 
-    def finish(self) -> None:
-        """Wait for the rest of the average, and give it to DDP."""
+    def finish(self, factor: Tensor | None) -> None:
+        """Wait for the rest of the average, multiply it by the scalar `factor` if there is one, and give it to DDP."""
         self._group.finish()
         if self._compressed is not None:
             self._compressed.end_average(self._shares)
+        if factor is not None:
+            self.buffer.mul_(factor.to(self.buffer.device))
         self.future.set_result(self.buffer)
 
     def is_finite(self) -> Tensor:

@@ -25,6 +25,7 @@ from paceline.distributed.bucket_codec_choice import BucketCodecChoice
 from paceline.distributed.bucket_sums import BucketSum, Collectives
 from paceline.errors import JobError, ModelError
 from paceline.exchange.allreduce.compressed_sum import Term
+from paceline.torch_private import is_in_backward, unlist_communication_hook
 
 CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'
 
@@ -34,7 +35,7 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
 
     Call it on every rank with the same codec, before the first backward pass. All ranks get bitwise the same average,
     and each adds its rounding error to its next gradient. Short vectors such as biases, sparse gradients and complex
-    gradients stay exact. So do all gradients of a single rank.
+    gradients stay exact. So do all gradients of a single rank. A pickled or copied model is a plain DDP model again.
 
     Args:
         model: The model. Its process group may have any backend with `all_reduce` and `all_to_all_single`.
@@ -63,6 +64,8 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
             f"this DistributedDataParallel({type(model.module).__name__}) already has a communication hook",
             "DDP takes only one, so remove the other register_comm_hook or compress_gradients call",
         ) from error
+    # DDP would pickle the hook with its process group, although a copy of the model never calls it.
+    unlist_communication_hook(model)
 
 
 def _canonical_codec(codec: str) -> str:
@@ -127,7 +130,6 @@ class GradientHook:
 
     def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start to average a bucket. After the last one of a backward pass, complete all of them."""
-        self._check_join()
         parameters = bucket.parameters()
         if self._is_first_static_pass(parameters):
             # DDP then hands over all buckets after the backward pass, and does not mark the last one.
@@ -152,14 +154,6 @@ class GradientHook:
             if self._choice is not None:
                 self._choose_codec(self._choice)
         return sent.future
-
-    def _check_join(self) -> None:
-        if not getattr(self._model, "_divide_by_initial_world_size", True):
-            raise ModelError(
-                "compress_gradients cannot follow join(divide_by_initial_world_size=False), because DDP does not tell "
-                "a hook how many ranks still train",
-                "remove that argument",
-            )
 
     def _is_first_static_pass(self, parameters: Sequence[Tensor]) -> bool:
         if not self._model.static_graph or id(parameters[0]) in self._seen:
@@ -196,16 +190,26 @@ class GradientHook:
         # The early buckets are decoded while the last one still travels.
         for bucket in buckets:
             bucket.reduce()
+        factor = self._join_factor()
         for bucket in buckets:
-            bucket.finish()
+            bucket.finish(factor)
         if self._codec_name == "none":
             return
         self._residuals.commit()
-        # A loss scaler skips a step with a NaN or an infinity, and lowers its scale. The new residuals would then come
-        # from a rejected gradient, and the old ones would be too large, so all are dropped. When the scale grows, the
-        # residuals count too little for one step, which loses only a part of one rounding error.
+        # A hook cannot see whether the program applies a step, so it relies on the limit of `Residuals.carry`. Only a
+        # step with a NaN or an infinity is known to be useless, in all of its gradients.
         are_finite = [bucket.is_finite().to(buckets[0].buffer.device) for bucket in buckets]
         self._residuals.clear_unless(torch.stack(are_finite).all())
+
+    def _join_factor(self) -> Tensor | None:
+        """Return the factor that turns an average over all ranks into one over those that still train, if DDP's `join`
+        asks for that. DDP does not tell a hook their number, so this is collective."""
+        if getattr(self._model, "_divide_by_initial_world_size", True):
+            return None
+        # A rank that has run out of batches calls the hook outside of a backward pass.
+        training = torch.full((1,), float(is_in_backward()), dtype=torch.float32, device=self._model.device)
+        dist.all_reduce(training, group=self._process_group)
+        return self._process_group.size() / training[0]
 
     def _choose_codec(self, choice: BucketCodecChoice) -> None:
         self._timing_group.finish()

@@ -6,10 +6,12 @@ Usage: python -m tests.distributed.gradient_hook_ranks RANK FOLDER
 from __future__ import annotations
 
 import contextlib
+import copy
 import gc
 import logging
 import math
 import os
+import pickle
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -28,6 +30,7 @@ from paceline.distributed import gradient_hook
 from paceline.distributed.gradient_hook import compress_gradients
 from paceline.errors import PacelineError
 from paceline.exchange.allreduce.link_times import LinkProbe, StepTimer, StepTimes
+from paceline.runtime.ddp.default_codec import compress_ddp_models
 
 Gradients = dict[str, Tensor]
 
@@ -42,6 +45,17 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "static graph": {"static_graph": True},
 }
 CODECS = ("16bit", "8bit", "int8", "4bit", "2bit", "1bit", "bf16")
+
+SPIKES = {
+    "tenfold": [1, 1, 10, 1],
+    "huge": [1, 1, 1e5, 1],
+    "first step": [1e5, 1],
+    "twice": [1, 1e5, 1e5, 1],
+    "fading": [1, 1000, 300, 100, 30, 10, 3, 1],
+    "lower loss scale": [1024, 1024, 1024, 1],
+}
+"""The factors of each step's gradients."""
+SPIKE_CODECS = ("8bit", "1bit")
 
 HAS_TEST_DEVICE = hasattr(backend_registration, "_setup_privateuseone_for_python_backend")
 """PyTorch 2.9 cannot imitate an accelerator, so those cases then run on the CPU."""
@@ -95,13 +109,12 @@ def accumulate(group: Any) -> Gradients:
 
 
 def leave_unused(group: Any) -> list[Gradients]:
-    """No rank uses "large" in step 1, and only the first rank uses it in step 2."""
+    """No rank uses "large" in step 1, and only the first rank uses it in step 2. Step 3 repeats step 0."""
     model = wrap(group, "4bit", find_unused_parameters=True)
-    inputs = [local_gradients(group.rank(), step) for step in range(3)]
+    inputs = [local_gradients(group.rank(), step) for step in (0, 1, 2, 0)]
     del inputs[1]["large"]
     if group.rank():
         del inputs[2]["large"]
-    inputs.append({name: torch.zeros(shape) for name, shape in SHAPES.items()})
     return [backward(model, each) for each in inputs]
 
 
@@ -113,6 +126,17 @@ def overflow(group: Any, name: str, value: float, device: Any = "cpu") -> list[G
         inputs[2][name].view(-1)[-1] = value
     inputs.append({key: torch.zeros(shape) for key, shape in SHAPES.items()})
     return [move(backward(model, move(each, device)), "cpu") for each in inputs]
+
+
+def after_spike(group: Any, codec: str, factors: list[float], has_spike: bool = True, device: Any = "cpu") -> Gradients:
+    """Return the gradients of the last step, which are those of step 0."""
+    model = wrap(group, codec, Weights().to(device))
+    for step, factor in zip(reversed(range(len(factors))), factors, strict=True):
+        inputs = local_gradients(group.rank(), step)
+        if has_spike:
+            inputs = {name: factor * each for name, each in inputs.items()}
+        found = backward(model, move(inputs, device))
+    return move(found, "cpu")
 
 
 def move(gradients: Gradients, device: Any) -> Gradients:
@@ -142,11 +166,31 @@ def look_up(group: Any, codec: str) -> Tensor:
     return backward(wrap(group, codec, Lookup()), torch.tensor([group.rank(), 7]))["table.weight"]
 
 
-def join(group: Any, codec: str) -> list[Gradients]:
+def join(group: Any, codec: str, **settings: Any) -> list[Gradients]:
     """Rank r has 2 + r batches."""
     model = wrap(group, codec)
-    with model.join():
+    with model.join(**settings):
         return train(model, 2 + group.rank())
+
+
+def use_default_codec(codec: str) -> dict[str, Any]:
+    """Train models that get their hook from a job's `codec`. In the join, only the last rank has batches."""
+    methods = {name: getattr(DistributedDataParallel, name) for name in ("forward", "join_hook")}
+    with mock.patch.multiple(DistributedDataParallel, **methods):  # This undoes the patches.
+        compress_ddp_models(codec, is_quiet=True)
+        model = DistributedDataParallel(Weights())
+        pickles = [pickle.dumps(model)]
+        train(model, 2)
+        pickles.append(pickle.dumps(model))
+        copies = [copy.deepcopy(model), *map(pickle.loads, pickles)]
+        uneven = DistributedDataParallel(Weights(), bucket_cap_mb=0.01)
+        with uneven.join():
+            joined = train(uneven, STEPS if dist.get_rank() == dist.get_world_size() - 1 else 0)
+        return {
+            "needs paceline": any(b"paceline" in each for each in pickles),
+            "copies": [train(each, 2)[1] for each in copies],
+            "join": joined,
+        }
 
 
 @contextlib.contextmanager
@@ -211,11 +255,6 @@ def refusal(action: Callable[[], object]) -> str:
 
 
 def refusals(group: Any) -> dict[str, str]:
-    def join_with_fewer_ranks() -> None:
-        model = wrap(group, "8bit")
-        with model.join(divide_by_initial_world_size=False):
-            train(model, 1)
-
     return {
         "unknown": refusal(lambda: wrap(group, "4bitt")),
         "sparsifying": refusal(lambda: wrap(group, "topk:1%")),
@@ -223,7 +262,6 @@ def refusals(group: Any) -> dict[str, str]:
         "second hook": refusal(lambda: compress_gradients(wrap(group, "8bit"))),
         "after none": refusal(lambda: compress_gradients(wrap(group, "none"))),
         "skipped buckets": refusal(lambda: wrap(group, "8bit", skip_all_reduce_unused_params=True)),
-        "join": refusal(join_with_fewer_ranks),
     }
 
 
@@ -255,6 +293,14 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
         with imitated_link(group, slow_steps=STEPS):
             found["join", codec] = join(group, codec)
             found["device", codec] = train_on_device(group, device, books, codec)
+        with imitated_link(group, slow_steps=STEPS):
+            found["join by training ranks", codec] = join(group, codec, divide_by_initial_world_size=False)
+    for codec in SPIKE_CODECS:
+        found["no spike", codec] = after_spike(group, codec, [1, 1, 1, 1])
+        found["one rank", codec] = after_spike(group, codec, SPIKES["huge"], has_spike=group.rank() == 0)
+        found["on a device", codec] = after_spike(group, codec, SPIKES["huge"], device=device)
+        for name, factors in SPIKES.items():
+            found[name, codec] = after_spike(group, codec, factors)
     found["no_sync"] = accumulate(group)
     found["unused"] = leave_unused(group)
     found["overflow", "nan"] = overflow(group, "large", math.nan)
@@ -288,6 +334,9 @@ def main() -> None:
     pair = dist.new_group([1, 2])
     groups = [dist.group.WORLD, pair if rank else alone]
     found = {dist.get_world_size(group): run_cases(group, device, books) for group in groups}
+    for codec in "8bit", "auto":
+        with imitated_link(dist.group.WORLD, slow_steps=100):
+            found[3]["default", codec] = use_default_codec(codec)
     torch.save(found, folder / f"{rank}.pt")
     dist.barrier()
     dist.barrier()

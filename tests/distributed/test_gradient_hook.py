@@ -15,7 +15,7 @@ from torch import Tensor
 
 from paceline.distributed.gradient_hook import compress_gradients
 from paceline.errors import ModelError
-from tests.distributed.gradient_hook_ranks import SETTINGS, STEPS, local_gradients
+from tests.distributed.gradient_hook_ranks import SETTINGS, SPIKE_CODECS, SPIKES, STEPS, local_gradients
 
 ROOT = Path(__file__).parents[2]
 
@@ -119,12 +119,20 @@ def test_passes_under_no_sync_are_sent_with_the_next_one(ranks: Results) -> None
 
 
 def test_the_residual_of_an_unused_parameter_waits(ranks: Results) -> None:
-    first, unused, partly_used, flushed = agreed(ranks, "unused")
+    first, unused, partly_used, last = agreed(ranks, "unused")
     assert "large" not in unused
-    expected = mean(len(ranks), 0, "large") + local_gradients(0, 2)["large"] / len(ranks)
-    total = first["large"] + partly_used["large"] + flushed["large"]
-    # Among three ranks, a rank without a gradient drops the rounding error of the slice that it has averaged.
-    assert error(total, expected) < (0.02 if len(ranks) == 2 else 0.07)
+    repeated = mean(len(ranks), 0, "large")
+    expected = 2 * repeated + local_gradients(0, 2)["large"] / len(ranks)
+    total = first["large"] + partly_used["large"] + last["large"]
+    assert (total - expected).norm() < 1.2 * (first["large"] - repeated).norm()
+
+
+@pytest.mark.parametrize("codec", SPIKE_CODECS)
+@pytest.mark.parametrize("case", [*SPIKES, "one rank", "on a device"])
+def test_the_rounding_error_of_a_spike_does_not_reach_the_next_step(ranks: Results, case: str, codec: str) -> None:
+    expected = mean(len(ranks), 0, "large")
+    usual_error = error(agreed(ranks, ("no spike", codec))["large"], expected)
+    assert error(agreed(ranks, (case, codec))["large"], expected) < (4 if case == "fading" else 1.5) * usual_error
 
 
 @pytest.mark.parametrize(("case", "name"), [("nan", "large"), ("inf", "last"), ("bias", "bias"), ("device", "large")])
@@ -143,6 +151,33 @@ def test_ranks_that_have_joined_add_zeros(ranks: Results, codec: str, limit: flo
     for each in ranks:
         assert_equal(each["join", codec], steps[: len(each["join", codec])])
     assert 0.001 < error(steps[-1]["large"], local_gradients(size - 1, size)["large"] / size) < limit
+
+
+@pytest.mark.parametrize(("codec", "limit"), [("8bit", 0.03), ("auto", 0.8)])
+def test_a_join_may_divide_by_the_ranks_that_still_train(ranks: Results, codec: str, limit: float) -> None:
+    size = len(ranks)
+    steps = ranks[-1]["join by training ranks", codec]
+    assert error(steps[0]["large"], mean(size, 0, "large")) < limit
+    assert error(steps[-1]["large"], local_gradients(size - 1, size)["large"]) < limit
+    torch.testing.assert_close(steps[-1]["bias"], local_gradients(size - 1, size)["bias"])
+
+
+@pytest.mark.parametrize(("codec", "limit"), [("8bit", 0.03), ("auto", 0.8)])
+def test_a_jobs_codec_reaches_ranks_without_a_batch(
+    results_by_size: dict[int, Results], codec: str, limit: float
+) -> None:
+    steps = results_by_size[3][-1]["default", codec]["join"]
+    assert 0.001 < error(steps[-1]["large"], local_gradients(2, STEPS - 1)["large"] / 3) < limit
+
+
+@pytest.mark.parametrize(("codec", "limit"), [("8bit", 0.03), ("auto", 0.8)])
+def test_a_model_is_pickled_without_paceline_and_its_copies_get_the_jobs_codec(
+    results_by_size: dict[int, Results], codec: str, limit: float
+) -> None:
+    ranks = results_by_size[3]
+    assert not ranks[0]["default", codec]["needs paceline"]
+    for gradients in agreed(ranks, ("default", codec), "copies"):
+        assert 0.001 < error(gradients["large"], mean(3, 1, "large")) < limit
 
 
 def test_an_accelerator_is_not_waited_for(ranks: Results) -> None:
@@ -198,7 +233,6 @@ def test_the_hook_does_not_keep_its_model_alive(results_by_size: dict[int, Resul
         ("number", ["JobError", "codec = 8", '"8bit"']),
         ("second hook", ["ModelError", "already has a communication hook", "remove the other"]),
         ("skipped buckets", ["ModelError", "skip_all_reduce_unused_params=True", "remove"]),
-        ("join", ["ModelError", "divide_by_initial_world_size=False", "remove"]),
     ],
 )
 def test_errors_name_the_value_and_the_fix(results_by_size: dict[int, Results], case: str, parts: list[str]) -> None:
