@@ -3,6 +3,7 @@
 import importlib
 import json
 import pkgutil
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from safetensors.torch import load_file
 import paceline
 from paceline import cli, federated
 from paceline._aliases import ALIASES
+from paceline.codecs import feedback_limit
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
 from tests.compat import record, record_features, record_hosts, record_machines
@@ -120,10 +122,17 @@ def test_a_checkpoint_of_machines_that_share_their_steps_resumes(name, release, 
     torch.testing.assert_close(run.weights(), load_file(runs / f"{name}.safetensors"))
 
 
+def train_with_whole_residuals(worker):
+    with mock.patch.object(feedback_limit, "TOLERATED_FALL", 1e9):
+        record_hosts.train(worker)
+
+
 @each_with_hosts
 def test_a_compressed_sum_resumes_with_its_error_feedback(release, tmp_path, resume):
     runs = record.unpack(release, "hosts", tmp_path)
-    run = resume(record_hosts.train, runs / "compressed")
+    # That release never shrank a residual, and the gradients of these tiny batches vary enough for it.
+    train = train_with_whole_residuals if release == "de17ab3f" else record_hosts.train
+    run = resume(train, runs / "compressed")
     torch.testing.assert_close(run.weights(), load_file(runs / "compressed.safetensors"))
 
 
