@@ -23,6 +23,31 @@ class Residual(NamedTuple):
     source_norm: Tensor
 
 
+class Carried(NamedTuple):
+    """What `feedback_limit` has decided for the terms of a bucket. Each field has one entry for each term.
+
+    Attributes:
+        found: The stored residuals.
+        values: Their values times `factors`, which the terms get.
+        factors: The share of each residual that its term may carry.
+        norms: The norms of the terms.
+        source_norms: The source norms of the stored residuals.
+        next_norms: The source norms of the residuals that the sum will leave.
+    """
+
+    found: list[Residual | None]
+    values: list[Tensor | None]
+    factors: Tensor
+    norms: Tensor
+    source_norms: Tensor
+    next_norms: Tensor
+
+
+def possibly_true(mask: Tensor) -> Sequence[int]:
+    """Return the indices at which a mask is true. For an accelerator it returns all, so that the host need not wait."""
+    return mask.nonzero()[:, 0].tolist() if mask.is_cpu else range(len(mask))
+
+
 class Residuals:
     """Holds what compression has rounded off one member's terms, so that its next terms can include it.
 
@@ -52,19 +77,20 @@ class Residuals:
         Returns:
             Each term's residual if it has one, and the source norms of the residuals that the sum will leave.
         """
+        carried = self._limit(keys, terms)
+        return carried.values, carried.next_norms
+
+    def _limit(self, keys: Sequence[Key | None], terms: Sequence[Tensor]) -> Carried:
         norms = feedback_limit.norms(terms)
         found = list(map(self._find, keys, terms))
         zero = norms.new_zeros(())
         source_norms = torch.stack([zero if each is None else each.source_norm for each in found])
         factors, next_norms = feedback_limit.limit(source_norms, norms)
-        are_whole = (factors == 1).tolist() if factors.is_cpu else [False] * len(found)
-        carried: list[Tensor | None] = []
-        for each, factor, is_whole in zip(found, factors, are_whole, strict=True):
-            if each is None:
-                carried.append(None)
-            else:
-                carried.append(each.values if is_whole else each.values * factor)
-        return carried, next_norms
+        values = [None if each is None else each.values for each in found]
+        for index in possibly_true(factors < 1):
+            if (whole := values[index]) is not None:
+                values[index] = whole * factors[index]
+        return Carried(found, values, factors, norms, source_norms, next_norms)
 
     def _find(self, key: Key | None, term: Tensor) -> Residual | None:
         """Return a residual on its term's device. One that was saved for another size is ignored."""

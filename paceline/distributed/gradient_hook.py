@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline.codecs import REGISTRY, parse, sums
-from paceline.codecs.residuals import Residuals
+from paceline.codecs.waiting_residuals import WaitingResiduals
 from paceline.config import values
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
@@ -106,7 +106,7 @@ class GradientHook:
         # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
-        self._residuals = Residuals()
+        self._residuals = WaitingResiduals()
         self._in_flight: list[BucketSum] = []
         self._seen: set[int] = set()
         """The parameters that have been in a bucket. It is kept only for a static graph."""

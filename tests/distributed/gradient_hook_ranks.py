@@ -108,6 +108,18 @@ def accumulate(group: Any) -> Gradients:
     return backward(model, local_gradients(group.rank(), 1))
 
 
+def accumulate_with_sums(group: Any) -> list[Tensor]:
+    """Return the averages of four steps, each of which sums the same gradient in 16 passes without `no_sync`."""
+    model = wrap(group, "4bit")
+    inputs = local_gradients(0, 0)
+    found = []
+    for _ in range(4):
+        for _ in range(15):
+            model(inputs).backward()
+        found.append(backward(model, inputs)["large"] / 16)
+    return found
+
+
 def leave_unused(group: Any) -> list[Gradients]:
     """No rank uses "large" in step 1, and only the first rank uses it in step 2. Step 3 repeats step 0."""
     model = wrap(group, "4bit", find_unused_parameters=True)
@@ -302,6 +314,7 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
         for name, factors in SPIKES.items():
             found[name, codec] = after_spike(group, codec, factors)
     found["no_sync"] = accumulate(group)
+    found["accumulation"] = accumulate_with_sums(group)
     found["unused"] = leave_unused(group)
     found["overflow", "nan"] = overflow(group, "large", math.nan)
     found["overflow", "inf"] = overflow(group, "last", math.inf)

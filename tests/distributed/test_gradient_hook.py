@@ -118,6 +118,11 @@ def test_passes_under_no_sync_are_sent_with_the_next_one(ranks: Results) -> None
     assert 0.001 < error(agreed(ranks, "no_sync")["large"], expected) < 0.02
 
 
+def test_the_residual_of_an_accumulated_gradient_returns_in_the_next_step(ranks: Results) -> None:
+    errors = torch.stack(agreed(ranks, "accumulation")) - local_gradients(0, 0)["large"]
+    assert errors.sum(0).norm() < 1.3 * errors[0].norm()
+
+
 def test_the_residual_of_an_unused_parameter_waits(ranks: Results) -> None:
     first, unused, partly_used, last = agreed(ranks, "unused")
     assert "large" not in unused
