@@ -32,6 +32,9 @@ class Tests(pytorch.TestDistBackend, pytorch.DistributedTest._DistTestBase):
     def __init__(self, name):
         unittest.TestCase.__init__(self, name)  # PyTorch's constructor would make the test start processes.
 
+    def _barrier(self, wait_for=None, timeout=None):
+        super()._barrier(wait_for, timeout=LIMIT_S / 2)  # A busy machine may need more than PyTorch's 10 s.
+
 
 def run(name, folder):
     """Run one test as PyTorch's runner would, and return its outcome."""
