@@ -102,7 +102,9 @@ class RankReport(Struct, frozen=True):
     may_go_on: bool = False
 
 
-StoreMethod = Literal["set", "append", "get", "add", "compare_set", "delete_key", "check", "wait", "list_keys", "cancel"]
+StoreMethod = Literal[
+    "set", "append", "get", "add", "compare_set", "delete_key", "check", "wait", "list_keys", "cancel"
+]
 
 
 class StoreRequest(Struct, frozen=True):

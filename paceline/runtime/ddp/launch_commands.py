@@ -1,7 +1,7 @@
 """Take the launcher off a command, and reconcile its flags with paceline's.
 
-paceline starts the ranks itself, so it never runs `torchrun` or `accelerate launch`. Each of their flags either keeps
-its meaning or raises an error that names it. torch and accelerate are imported only for their own launchers.
+paceline starts the ranks itself, so it never runs `torchrun`, `accelerate launch` or `fabric run`. Each of their flags
+either keeps its meaning or raises an error that names it. A library is imported only for its own launcher.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from paceline.errors import JobError
 from paceline.runtime.ddp.accelerate_command import read_accelerate
+from paceline.runtime.ddp.fabric_command import read_fabric
 from paceline.runtime.ddp.torchrun_command import RankCommand, read_torchrun
 from paceline.runtime.program.command import PYTHON
 
@@ -53,6 +54,8 @@ def read_command(command: Sequence[str], workers: int | None) -> RankCommand:
             | ["-m", "accelerate.commands.accelerate_cli", "launch", *arguments]
         ):
             return read_accelerate(arguments, python, workers)
+        case ["fabric", "run", *arguments]:
+            return read_fabric(arguments, python)
     return RankCommand(list(command))
 
 

@@ -19,10 +19,13 @@ def regression():
 def with_fabric(out):
     from lightning import Fabric
 
-    devices = int(os.environ["LOCAL_WORLD_SIZE"])
-    nodes = int(os.environ["WORLD_SIZE"]) // devices
-    fabric = Fabric(accelerator="cpu", strategy="ddp", devices=devices, num_nodes=nodes)
-    fabric.launch()
+    if "LT_CLI_USED" in os.environ:  # `fabric run` gives the settings.
+        fabric = Fabric()
+    else:
+        devices = int(os.environ["LOCAL_WORLD_SIZE"])
+        nodes = int(os.environ["WORLD_SIZE"]) // devices
+        fabric = Fabric(accelerator="cpu", strategy="ddp", devices=devices, num_nodes=nodes)
+        fabric.launch()
     model, optimizer, loader = regression()
     model, optimizer = fabric.setup(model, optimizer)
     for x, y in fabric.setup_dataloaders(loader):
