@@ -28,10 +28,8 @@ def read_fabric(arguments: Sequence[str], python: str) -> RankCommand:
     if options["strategy"] == "dp" or not (devices == "auto" or devices.replace(",", "").isdigit()):
         what = "--ddp needs a rank for each device, and their number or list in fabric run's --devices"
         raise JobError(what, "write it as in `--strategy ddp --devices 2`")
-    if "," in devices:
-        ranks_per_node = len(devices.strip(",").split(","))
-    else:
-        ranks_per_node = 1 if devices == "auto" else int(devices)
+    # Anything but a number is a list of devices, or "auto", which means one.
+    ranks_per_node = int(devices) if devices.isdigit() else len(devices.strip(",").split(","))
 
     nodes = options["num_nodes"]
     flags = [f"--nproc-per-node={ranks_per_node}", f"--nnodes={nodes}"]
