@@ -439,6 +439,7 @@ ATTRIBUTES = {
     "torch:Tensor": "_backward_hooks _base _cdata _post_accumulate_grad_hooks _version",
     "torch:ops.aten.add.Tensor": "_schema",
     "torch:ops.profiler": "_call_end_callbacks_on_jit_fut",
+    "torch:ops.profiler._call_end_callbacks_on_jit_fut": "_RecordFunction",
     "torch._C:_FunctionBase": "_sequence_nr",
     "torch.distributed:ProcessGroup": "_get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "_Options",
