@@ -85,5 +85,5 @@ def test_a_sampler_whose_weights_were_updated_resumes(tmp_path):
     whole = paceline.launch(reweight, runs=str(tmp_path / "whole"), args={"fails_at": -1}, **job)
     with pytest.raises(TrainError, match="interrupted"):
         paceline.launch(reweight, runs=str(runs), args={"fails_at": 9, "runs": str(runs)}, save_every=5, **job)
-    resumed = paceline.launch(reweight, resume=next(runs.iterdir()), args={"fails_at": -1})
+    resumed = paceline.launch(reweight, resume=next(runs.iterdir()), args={"fails_at": -1, "runs": str(runs)})
     assert resumed.weights()["centre"] == whole.weights()["centre"]
