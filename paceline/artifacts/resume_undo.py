@@ -23,7 +23,7 @@ BEFORE, UNFINISHED = "before-resume", "before-resume.part"
 
 WEIGHTS, CHECKPOINTS, CREDENTIALS = "model.safetensors", "cuts", "credentials"
 
-LEFT_ALONE = (BEFORE, UNFINISHED, folder_lock.FILE, "log", "kept-files", "trackers", "tensorboard")
+LEFT_ALONE = (BEFORE, UNFINISHED, folder_lock.FILE, "log", "kept-files", "trackers", "tensorboard", "wandb")
 """The logs say why the resume has failed, trackers have seen it, and the program puts its own files back."""
 
 POLL_S = 2.0
@@ -113,21 +113,29 @@ def _restore(before: Path, folder: Path) -> None:
         if place.parent.name == CHECKPOINTS:  # Machines may have handed their stage files over meanwhile.
             continue
         for name in [*folders, *files]:
-            is_left_alone = not place.parts and name in LEFT_ALONE
             if place / name in earlier:
                 continue
             if name in folders:
                 folders.remove(name)
-                if not is_left_alone:
-                    shutil.rmtree(Path(parent, name))
-            elif not is_left_alone:
-                Path(parent, name).unlink()
+            if place.parts or name not in LEFT_ALONE:
+                _remove(Path(parent, name))
     for path in sorted(earlier):
-        if (before / path).is_dir():
+        if (before / path).is_symlink():
+            _remove(folder / path)
+            (folder / path).symlink_to((before / path).readlink())
+        elif (before / path).is_dir():
             (folder / path).mkdir(exist_ok=True)
         elif not _must_stay(folder / path):
             (folder / path).unlink(missing_ok=True)
             link(before / path, folder / path)
+
+
+def _remove(path: Path) -> None:
+    """Remove a folder, a file or a symbolic link, but never what a link points to."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def _must_stay(path: Path) -> bool:

@@ -54,6 +54,26 @@ def test_a_resume_that_got_further_keeps_its_work(finished):
     assert not (finished / resume_undo.BEFORE).exists()
 
 
+def test_a_failed_resume_restores_symbolic_links_and_keeps_what_a_tracker_wrote(finished, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/rows.csv").touch()
+    earlier = {"moved": "cuts", "removed": "job.toml", "dangling": "nothing"}
+    for name, target in earlier.items():
+        (finished / name).symlink_to(target)
+
+    with contextlib.suppress(KeyboardInterrupt), make_or_reopen(paceline.Run(finished).job, finished):
+        (finished / "removed").unlink()
+        (finished / "moved").unlink()
+        (finished / "moved").symlink_to("nowhere")
+        (finished / "added").symlink_to(tmp_path / "data")
+        (finished / "wandb/offline-run").mkdir(parents=True)
+        raise KeyboardInterrupt
+
+    assert {path.name: str(path.readlink()) for path in finished.iterdir() if path.is_symlink()} == earlier
+    assert (tmp_path / "data/rows.csv").exists()
+    assert (finished / "wandb/offline-run").exists()
+
+
 def test_a_killed_resume_is_undone_by_the_next_reader(finished, tmp_path):
     with contextlib.suppress(KeyboardInterrupt), make_or_reopen(paceline.Run(finished).job, finished):
         killed = shutil.copytree(finished, tmp_path / "killed")

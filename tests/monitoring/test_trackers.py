@@ -48,6 +48,7 @@ def train(worker: Any) -> None:
         for x in loader:
             model(x).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
         worker.log(loss=10 * worker.rank + epoch + worker.args.get("offset", 0), **{"acc@1": math.nan})
     if worker.args.get("fail"):
         raise ValueError("a bug in the script")
