@@ -23,29 +23,9 @@ class Residual(NamedTuple):
     source_norm: Tensor
 
 
-class Carried(NamedTuple):
-    """What `feedback_limit` has decided for the terms of a bucket. Each field has one entry for each term.
-
-    Attributes:
-        found: The stored residuals.
-        values: Their values times `factors`, which the terms get.
-        factors: The share of each residual that its term may carry.
-        norms: The norms of the terms.
-        source_norms: The source norms of the stored residuals.
-        next_norms: The source norms of the residuals that the sum will leave.
-    """
-
-    found: list[Residual | None]
-    values: list[Tensor | None]
-    factors: Tensor
-    norms: Tensor
-    source_norms: Tensor
-    next_norms: Tensor
-
-
-def possibly_true(mask: Tensor) -> Sequence[int]:
-    """Return the indices at which a mask is true. For an accelerator it returns all, so that the host need not wait."""
-    return mask.nonzero()[:, 0].tolist() if mask.is_cpu else range(len(mask))
+def is_reset(parameter: Tensor) -> bool:
+    """Return whether a parameter's gradient is as `zero_grad` leaves it. Unless it is None, the host waits."""
+    return parameter.grad is None or not parameter.grad.any()
 
 
 class Residuals:
@@ -77,20 +57,18 @@ class Residuals:
         Returns:
             Each term's residual if it has one, and the source norms of the residuals that the sum will leave.
         """
-        carried = self._limit(keys, terms)
-        return carried.values, carried.next_norms
-
-    def _limit(self, keys: Sequence[Key | None], terms: Sequence[Tensor]) -> Carried:
         norms = feedback_limit.norms(terms)
         found = list(map(self._find, keys, terms))
         zero = norms.new_zeros(())
         source_norms = torch.stack([zero if each is None else each.source_norm for each in found])
         factors, next_norms = feedback_limit.limit(source_norms, norms)
         values = [None if each is None else each.values for each in found]
-        for index in possibly_true(factors < 1):
+        # On an accelerator, finding the few factors below 1 would make the host wait.
+        shrinking = (factors < 1).nonzero()[:, 0].tolist() if factors.is_cpu else range(len(factors))
+        for index in shrinking:
             if (whole := values[index]) is not None:
                 values[index] = whole * factors[index]
-        return Carried(found, values, factors, norms, source_norms, next_norms)
+        return values, next_norms
 
     def _find(self, key: Key | None, term: Tensor) -> Residual | None:
         """Return a residual on its term's device. One that was saved for another size is ignored."""
@@ -105,9 +83,15 @@ class Residuals:
         """Take the residuals of a finished sum. A further sum of the same step continues from them."""
         self._pending.update(residuals)
 
-    def commit(self, indices: Container[int] | None = None) -> None:
-        """Keep the proposed residuals of these tensors, by default of all."""
-        self._committed.update(self._take_pending(indices))
+    def commit(self, indices: Container[int] | None = None, passes: int = 1) -> None:
+        """Keep the proposed residuals of these tensors, by default of all.
+
+        Args:
+            passes: The number of passes over which their last terms had accumulated, if each pass is summed. The next
+                term holds only one pass, and `carry` must not take that for the end of a spike.
+        """
+        for key, (values, source_norm) in self._take_pending(indices).items():
+            self._committed[key] = Residual(values, source_norm if passes == 1 else source_norm / passes)
 
     def roll_back(self, indices: Container[int] | None = None) -> None:
         """Return to the residuals of the last step that was applied, for these tensors or by default for all."""

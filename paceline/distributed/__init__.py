@@ -9,5 +9,6 @@ Read it in this order:
    objects that callers hold. `waits.py` adds up who has waited for whom.
 4. `installation.py` gives `init_process_group` this backend, and `store.py` is its key-value store.
 
-`gradient_hook.py` uses only public collectives, so it also works on Gloo and NCCL.
+`gradient_hook.py` uses only public collectives, so it also works on Gloo and NCCL. `step_watcher.py` tells its error
+feedback which steps the program has applied.
 """

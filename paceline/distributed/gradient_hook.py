@@ -17,12 +17,13 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline.codecs import REGISTRY, parse, sums
-from paceline.codecs.waiting_residuals import WaitingResiduals
+from paceline.codecs.residuals import Residuals
 from paceline.config import values
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
 from paceline.distributed.bucket_codec_choice import BucketCodecChoice
 from paceline.distributed.bucket_sums import BucketSum, Collectives
+from paceline.distributed.step_watcher import StepWatcher
 from paceline.errors import JobError, ModelError
 from paceline.exchange.allreduce.compressed_sum import Term
 from paceline.torch_private import is_in_backward, unlist_communication_hook
@@ -34,8 +35,9 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
     """Make a DDP model compress its gradients before it averages them.
 
     Call it on every rank with the same codec, before the first backward pass. All ranks get bitwise the same average,
-    and each adds its rounding error to its next gradient. Short vectors such as biases, sparse gradients and complex
-    gradients stay exact. So do all gradients of a single rank. A pickled or copied model is a plain DDP model again.
+    and each adds the rounding error of an applied step to its next gradient. Short vectors such as biases, sparse
+    gradients and complex gradients stay exact. So do all gradients of a single rank. A pickled or copied model is a
+    plain DDP model again.
 
     Args:
         model: The model. Its process group may have any backend with `all_reduce` and `all_to_all_single`.
@@ -106,12 +108,14 @@ class GradientHook:
         # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
-        self._residuals = WaitingResiduals()
+        self._residuals = Residuals()
         self._in_flight: list[BucketSum] = []
         self._seen: set[int] = set()
         """The parameters that have been in a bucket. It is kept only for a static graph."""
 
         gradients = _dense_parameters(model)
+        self._watcher = StepWatcher(gradients, self._residuals)
+        weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
         self._sent_bytes: dict[str, int] = {name: sums.sent_bytes(name, gradients) for name in AUTO_CODECS}
         self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
         self._choice: BucketCodecChoice | None = None
@@ -195,9 +199,8 @@ class GradientHook:
             bucket.finish(factor)
         if self._codec_name == "none":
             return
-        self._residuals.commit()
-        # A hook cannot see whether the program applies a step, so it relies on the limit of `Residuals.carry`. Only a
-        # step with a NaN or an infinity is known to be useless, in all of its gradients.
+        self._watcher.after_average()
+        # After an overflow, a program lowers its loss scale by a factor that the hook cannot see.
         are_finite = [bucket.is_finite().to(buckets[0].buffer.device) for bucket in buckets]
         self._residuals.clear_unless(torch.stack(are_finite).all())
 

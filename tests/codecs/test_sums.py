@@ -9,7 +9,6 @@ from paceline.codecs import Form, feedback_limit, kernels, parse, sums
 from paceline.codecs.automatic import AutoCodec, SumTimes, hint_line
 from paceline.codecs.quantization import pack_bits, unpack_bits
 from paceline.codecs.residuals import Residual, Residuals
-from paceline.codecs.waiting_residuals import WaitingResiduals
 from paceline.costs import codecs as costs
 from paceline.errors import FrameError
 from paceline.model.serialization import state_dicts
@@ -126,12 +125,12 @@ def carried(residuals, size=1.0, index=0):
     return residuals.carry([(index, 0)], [torch.full((4,), size)])[0][0]
 
 
-def left_by(size, store=Residuals):
+def left_by(size, passes=1):
     """Return a store with a residual of ones, which a term of this size has left."""
-    residuals = store()
+    residuals = Residuals()
     _, [source_norm] = residuals.carry([(0, 0)], [torch.full((4,), size)])
     residuals.propose({(0, 0): Residual(ONE, source_norm)})
-    residuals.commit()
+    residuals.commit(passes=passes)
     return residuals
 
 
@@ -171,17 +170,9 @@ def test_a_residual_shrinks_with_a_much_smaller_term_also_after_a_resume(before,
         assert torch.equal(carried(each, now), factor * ONE)
 
 
-@pytest.mark.parametrize("reads_masks", [True, False], ids=["CPU", "as on an accelerator"])
-def test_a_withheld_residual_waits_for_a_large_term_and_returns_once(reads_masks, monkeypatch):
-    if not reads_masks:
-        for module in "residuals", "waiting_residuals":
-            monkeypatch.setattr(f"paceline.codecs.{module}.possibly_true", lambda mask: range(len(mask)))
-    residuals = left_by(16.0, WaitingResiduals)
-    found = []
-    for size in 1.0, 2.0, 5.0, 16.0:
-        found.append(carried(residuals, size)[0].item())
-        residuals.propose({(0, 0): Residual(0 * ONE, torch.tensor(2 * size))})
-    assert found == [1 / 16, 0, 15 / 16, 0]
+def test_the_residual_of_many_passes_returns_with_a_term_of_one():
+    assert torch.equal(carried(left_by(16.0, passes=16), 1.0), ONE)
+    assert torch.equal(carried(left_by(1024.0, passes=16), 1.0), ONE / 64)
 
 
 def test_a_checkpoint_may_have_no_norms_or_no_residuals():

@@ -89,11 +89,32 @@ def wrap(group: Any, codec: str, module: nn.Module | None = None, **settings: An
     return model
 
 
-def backward(model: DistributedDataParallel, inputs: Any) -> Gradients:
-    """Return the gradients of a pass, and reset them."""
+@torch.no_grad()
+def update_in_place(parameter: Tensor) -> None:
+    parameter.add_(1.0)
+
+
+def update_data(parameter: Tensor) -> None:
+    """Change one weight, but not the version counter."""
+    parameter.data.view(-1)[-1].add_(1.0)
+
+
+def skip_update(parameter: Tensor) -> None:
+    pass
+
+
+UPDATES = {"in place": update_in_place, "through .data": update_data}
+
+
+def backward(
+    model: DistributedDataParallel, inputs: Any, update: Any = update_in_place, set_to_none: bool = True
+) -> Gradients:
+    """Return the gradients of a pass, update the weights that have one, and reset them."""
     model(inputs).backward()
     found = {name: each.grad.clone() for name, each in model.module.named_parameters() if each.grad is not None}
-    model.zero_grad()
+    for name in found:
+        update(model.module.get_parameter(name))
+    model.zero_grad(set_to_none)
     return found
 
 
@@ -117,6 +138,33 @@ def accumulate_with_sums(group: Any) -> list[Tensor]:
         for _ in range(15):
             model(inputs).backward()
         found.append(backward(model, inputs)["large"] / 16)
+    return found
+
+
+def skip_steps(group: Any, update: Any, skips: bool, set_to_none: bool = True, **settings: Any) -> list[Gradients]:
+    """Return the gradients of four applied steps. With `skips`, each follows one or two that are discarded."""
+    # Without `find_unused_parameters`, DDP would rebuild its buckets after the first pass, which moves the slices.
+    model = wrap(group, "2bit", find_unused_parameters=True, **settings)
+    found = []
+    for step in range(4):
+        for extra in range(1 + step % 2 if skips else 0):
+            backward(model, local_gradients(group.rank(), 10 * step + extra + 10), skip_update, set_to_none)
+        found.append(backward(model, local_gradients(group.rank(), step), update, set_to_none))
+    return found
+
+
+def step_one_part(group: Any) -> list[Gradients]:
+    """Before each step of `skip_steps`, another optimizer applies "last" and discards "large"."""
+    model = wrap(group, "2bit", find_unused_parameters=True)
+
+    def update_last(parameter: Tensor) -> None:
+        if parameter is model.module.last:
+            update_in_place(parameter)
+
+    found = []
+    for step in range(4):
+        backward(model, local_gradients(group.rank(), 10 + step), update_last)
+        found.append(backward(model, local_gradients(group.rank(), step)))
     return found
 
 
@@ -280,10 +328,11 @@ def refusals(group: Any) -> dict[str, str]:
 def is_freed(group: Any) -> bool:
     model = wrap(group, "8bit")
     train(model, 2)
+    module = model.module
     reference = weakref.ref(model)
     del model
     gc.collect()
-    return reference() is None
+    return reference() is None and not any(each._backward_hooks for each in module.parameters())
 
 
 def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
@@ -313,6 +362,12 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
         found["on a device", codec] = after_spike(group, codec, SPIKES["huge"], device=device)
         for name, factors in SPIKES.items():
             found[name, codec] = after_spike(group, codec, factors)
+    for name, update in UPDATES.items():
+        found["no skips", name] = skip_steps(group, update, skips=False)
+        found["skips", name] = skip_steps(group, update, skips=True)
+    found["skips", "zeroed"] = skip_steps(group, update_in_place, skips=True, set_to_none=False)
+    found["skips", "bucket views"] = skip_steps(group, update_in_place, True, False, gradient_as_bucket_view=True)
+    found["one part"] = step_one_part(group)
     found["no_sync"] = accumulate(group)
     found["accumulation"] = accumulate_with_sums(group)
     found["unused"] = leave_unused(group)

@@ -123,6 +123,21 @@ def test_the_residual_of_an_accumulated_gradient_returns_in_the_next_step(ranks:
     assert errors.sum(0).norm() < 1.3 * errors[0].norm()
 
 
+@pytest.mark.parametrize("case", ["in place", "through .data", "zeroed", "bucket views"])
+def test_a_skipped_step_leaves_no_trace(ranks: Results, case: str) -> None:
+    assert_equal(agreed(ranks, ("skips", case)), agreed(ranks, ("no skips", "in place")))
+
+
+def test_an_update_through_data_keeps_its_error_feedback(ranks: Results) -> None:
+    assert_equal(agreed(ranks, ("no skips", "through .data")), agreed(ranks, ("no skips", "in place")))
+
+
+def test_each_parameter_follows_its_own_updates(ranks: Results) -> None:
+    for found, plain in zip(agreed(ranks, "one part"), agreed(ranks, ("no skips", "in place")), strict=True):
+        assert_equal(found["large"], plain["large"])
+        assert not torch.equal(found["last"], plain["last"])
+
+
 def test_the_residual_of_an_unused_parameter_waits(ranks: Results) -> None:
     first, unused, partly_used, last = agreed(ranks, "unused")
     assert "large" not in unused

@@ -123,6 +123,23 @@ def test_a_bad_gradient_is_seen_everywhere_and_does_not_reach_later_steps(size, 
 
 
 @pytest.mark.parametrize("size", [2, 3])
+def test_a_gradient_that_is_zeroed_without_a_step_leaves_no_rounding_error(size):
+    def script(mesh):
+        leaves = {0: nn.Parameter(torch.zeros(40, 128))}
+        total = compressed_sum(mesh, "int2")
+        found = []
+        for _ in range(2):
+            with total.collecting(leaves, is_last=True):
+                leaves[0].backward(torch.randn(40, 128, generator=torch.Generator().manual_seed(mesh.rank)))
+            total.finish(1)
+            found.append(leaves[0].grad.clone())
+            leaves[0].grad.zero_()
+        return torch.equal(*found)
+
+    assert all(Network(size).run(script))
+
+
+@pytest.mark.parametrize("size", [2, 3])
 def test_a_sparse_gradient_stays_exact(size):
     def script(mesh):
         table = nn.Embedding(50, 256, sparse=True)

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from paceline.codecs import label, parse, sums
-from paceline.codecs.residuals import Key, Residual, Residuals
+from paceline.codecs.residuals import Key, Residual, Residuals, is_reset
 from paceline.model.tensor_bytes import dtype_name
 from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.sharing.buckets import BucketCoder, Contents, by_dtype_and_device, frame
@@ -71,7 +71,7 @@ class CompressingCoder(BucketCoder):
             self._place = place
         # A script that has reset a gradient without a step has rejected it, and with it its rounding error.
         pending = self.residuals.pending_indices
-        self.residuals.roll_back({index for index in pending if index not in leaves or leaves[index].grad is None})
+        self.residuals.roll_back({index for index in pending if index not in leaves or is_reset(leaves[index])})
         self.residuals.rescale()
 
     def group(
