@@ -37,7 +37,7 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
     Call it on every rank with the same codec, before the first backward pass. All ranks get bitwise the same average,
     and each adds the rounding error of an applied step to its next gradient. Short vectors such as biases, sparse
     gradients and complex gradients stay exact. So do all gradients of a single rank. A pickled or copied model is a
-    plain DDP model again.
+    plain DDP model again, unless `paceline run --ddp --codec` compresses all of them.
 
     Args:
         model: The model. Its process group may have any backend with `all_reduce` and `all_to_all_single`.
@@ -109,13 +109,13 @@ class GradientHook:
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
         self._residuals = Residuals()
+        self._watcher = StepWatcher(self._residuals)
+        weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
         self._in_flight: list[BucketSum] = []
         self._seen: set[int] = set()
         """The parameters that have been in a bucket. It is kept only for a static graph."""
 
         gradients = _dense_parameters(model)
-        self._watcher = StepWatcher(gradients, self._residuals)
-        weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
         self._sent_bytes: dict[str, int] = {name: sums.sent_bytes(name, gradients) for name in AUTO_CODECS}
         self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
         self._choice: BucketCodecChoice | None = None
@@ -176,6 +176,7 @@ class GradientHook:
         gradients = buffer.split([each.numel() for each in parameters])
         for parameter, gradient in zip(parameters, gradients, strict=True):
             if self._compresses(parameter):
+                self._watcher.watch(parameter)
                 # DDP discards the average of a parameter that no rank has used, so its residual must wait.
                 terms.append(Term(id(parameter), gradient, is_present=parameter.grad is not None))
             else:

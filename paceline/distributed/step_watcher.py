@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 
 from paceline.codecs.residuals import Residuals, is_reset
 from paceline.torch_private import version_of
@@ -38,21 +38,30 @@ class StepWatcher:
     - Only the gradient was reset: the average was discarded, and the residual of the last applied step returns.
     - Neither: the gradient accumulates, and the next average continues from the proposed residual.
 
-    The host waits for the device only if a version counter has not changed.
+    Any in-place operation counts as a change, so that the host need not wait for the device after a usual step.
 
     Args:
-        parameters: The trained parameters. Their `id` is their index in `residuals`.
+        residuals: The residuals, whose index is the `id` of their parameter.
     """
 
-    def __init__(self, parameters: Sequence[Tensor], residuals: Residuals) -> None:
-        self._parameters = {id(each): each for each in parameters}
+    def __init__(self, residuals: Residuals) -> None:
         self._residuals = residuals
+        self._parameters: dict[int, Tensor] = {}
+        self._hooks: list[RemovableHandle] = []
         self._unapplied: dict[int, Unapplied] = {}
         self._counted: set[int] = set()
         """The parameters whose last average was followed by a new version. They need no checksum."""
         self._has_new_average = False
         self._lock = threading.Lock()  # Each device has its own backward thread.
-        self._hooks = [each.register_hook(self._before_gradient) for each in parameters]
+
+    def watch(self, parameter: Tensor) -> None:
+        """Add a parameter of DDP's buckets, before its first compressed average. It may be frozen for now."""
+        if id(parameter) in self._parameters:
+            return
+        self._parameters[id(parameter)] = parameter
+        requires_grad = parameter.requires_grad
+        self._hooks.append(parameter.requires_grad_().register_hook(self._before_gradient))
+        parameter.requires_grad_(requires_grad)
 
     def after_average(self) -> None:
         """Note the weights of the parameters for which an average has proposed residuals."""

@@ -168,6 +168,23 @@ def step_one_part(group: Any) -> list[Gradients]:
     return found
 
 
+def alternate_frozen_parts(group: Any) -> list[Gradients]:
+    """Like `step_one_part`, but the other optimizer freezes "large", already before the model gets its hook."""
+    module = Weights()
+    model = DistributedDataParallel(module, process_group=group, bucket_cap_mb=0.01, find_unused_parameters=True)
+    module.large.requires_grad_(False)
+    compress_gradients(model, "2bit")
+    found = []
+    for step in range(4):
+        module.large.requires_grad_(False)
+        assert "large" not in backward(model, local_gradients(group.rank(), 10 + step))
+        assert not module.large.requires_grad
+        module.large.requires_grad_(True)
+        backward(model, local_gradients(group.rank(), 20 + step), skip_update)
+        found.append(backward(model, local_gradients(group.rank(), step)))
+    return found
+
+
 def leave_unused(group: Any) -> list[Gradients]:
     """No rank uses "large" in step 1, and only the first rank uses it in step 2. Step 3 repeats step 0."""
     model = wrap(group, "4bit", find_unused_parameters=True)
@@ -326,6 +343,7 @@ def refusals(group: Any) -> dict[str, str]:
 
 
 def is_freed(group: Any) -> bool:
+    """Return whether a deleted model is freed, and leaves no hook on the module that it has wrapped."""
     model = wrap(group, "8bit")
     train(model, 2)
     module = model.module
@@ -341,7 +359,6 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
             "4bit": train(wrap(group, "4bit")),
             "auto": train(wrap(group, "auto")),
             "refusals": refusals(group),
-            "is freed": is_freed(group),
         }
     found: dict[Any, Any] = {codec: train(wrap(group, codec)) for codec in ("none", *CODECS)}
     for name, settings in SETTINGS.items():
@@ -368,6 +385,7 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
     found["skips", "zeroed"] = skip_steps(group, update_in_place, skips=True, set_to_none=False)
     found["skips", "bucket views"] = skip_steps(group, update_in_place, True, False, gradient_as_bucket_view=True)
     found["one part"] = step_one_part(group)
+    found["frozen part"] = alternate_frozen_parts(group)
     found["no_sync"] = accumulate(group)
     found["accumulation"] = accumulate_with_sums(group)
     found["unused"] = leave_unused(group)
@@ -378,6 +396,7 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
     found["fast link"] = choose(group, "auto", slow_steps=0)
     found["slow link"] = choose(group, "adaptive", slow_steps=5)
     found["trace"] = trace(group)
+    found["is freed"] = is_freed(group)
     return found
 
 

@@ -132,8 +132,9 @@ def test_an_update_through_data_keeps_its_error_feedback(ranks: Results) -> None
     assert_equal(agreed(ranks, ("no skips", "through .data")), agreed(ranks, ("no skips", "in place")))
 
 
-def test_each_parameter_follows_its_own_updates(ranks: Results) -> None:
-    for found, plain in zip(agreed(ranks, "one part"), agreed(ranks, ("no skips", "in place")), strict=True):
+@pytest.mark.parametrize("case", ["one part", "frozen part"])
+def test_each_parameter_follows_its_own_updates(ranks: Results, case: str) -> None:
+    for found, plain in zip(agreed(ranks, case), agreed(ranks, ("no skips", "in place")), strict=True):
         assert_equal(found["large"], plain["large"])
         assert not torch.equal(found["last"], plain["last"])
 
@@ -241,8 +242,8 @@ def test_one_rank_keeps_its_gradients(results_by_size: dict[int, Results], codec
     assert_equal(results_by_size[1][0][codec], [local_gradients(0, step) for step in range(STEPS)])
 
 
-def test_the_hook_does_not_keep_its_model_alive(results_by_size: dict[int, Results]) -> None:
-    assert results_by_size[1][0]["is freed"]
+def test_the_hook_does_not_keep_its_model_alive(ranks: Results) -> None:
+    assert ranks[0]["is freed"]
 
 
 @pytest.mark.parametrize(
