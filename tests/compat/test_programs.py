@@ -84,7 +84,7 @@ def shift_by_other_means(worker: Any) -> None:
     ],
 )
 def test_each_worker_may_augment_the_rows_in_its_own_way(train: Any, settings: dict[str, Any], tmp_path: Path) -> None:
-    run = paceline.launch(train, workers=2, threads=1, progress=False, runs=tmp_path, **settings)
+    run = paceline.launch(train, workers=2, seed=0, threads=1, progress=False, runs=tmp_path, **settings)
     assert run.weights()["weight"].item() == -(ROWS.view(4, 4).mean(1) + 0.5).sum()
     assert "training data differs" in (run.folder / "events/server-0.jsonl").read_text()
 
