@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 from paceline.errors import DataError, SaveError, Suspended
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
+from paceline.train.data import data_fingerprint
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.patches import torch_save
 from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
@@ -64,11 +65,19 @@ def test_other_examples_are_rejected() -> None:
         resume(saved, now, owner="another worker")
 
 
-def test_another_length_and_one_edited_example_are_rejected() -> None:
+@pytest.mark.parametrize("reading_s", [-1, 60], ids=["slow reads", "fast reads"])
+def test_another_length_and_one_edited_example_are_rejected(reading_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(data_fingerprint, "READING_S", reading_s)
     with pytest.raises(DataError, match="it has 3 items, not 2"):
         resume(["a", "b"], ["a", "b", "c"])
     with pytest.raises(DataError, match=r"dataset\[0\]\['label'\]"):
         resume(Augmented(0, 0, 0), Augmented(0, 0, 0, labels=[99, *LABELS[1:]]))
+
+
+def test_an_example_that_both_saved_reads_have_augmented_is_tolerated() -> None:
+    first_flipped = torch.cat([IMAGES[:1].flip(1), IMAGES[1:]])
+    for seed in range(10):
+        resume(Augmented(0, 0, 0, first_flipped), Augmented(seed, 0, 0.01))
 
 
 def test_the_fingerprint_does_not_affect_the_dataset() -> None:

@@ -37,7 +37,7 @@ from paceline.errors import ACCEPT_FIX, DataError
 from paceline.job import Job
 from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.protocol.agreement.data_samples import MIN_NOISELESS, SPACED_EXAMPLES, differences, sampled_indices
+from paceline.protocol.agreement.data_samples import SPACED_EXAMPLES, differences, sampled_indices
 from paceline.train import generators
 from paceline.train.data.epoch_order import IsolatedRng, shallow_copy
 
@@ -111,8 +111,11 @@ class DataFingerprint:
             self._report(f"it has {now.length} items, not {saved['length']}", self.is_enforced)
             return
         is_enforced = self.is_enforced and not saved.get("is_of_other_rank")  # Its augmentation may have another seed.
-        for place, is_certain in differences(m.DataSample(now.length, saved["fields"], {}, now.is_stored), now):
-            if is_certain or _is_noiseless(self._data):
+        found = list(differences(m.DataSample(now.length, saved["fields"], {}, now.is_stored), now))
+        has_doubts = not all(is_certain for _, is_certain in found)
+        is_noiseless = has_doubts and _is_noiseless(self._data)
+        for place, is_certain in found:
+            if is_certain or is_noiseless:
                 self._report(f"{place} differs", is_enforced)
 
     def _report(self, difference: str, is_enforced: bool) -> None:
@@ -124,27 +127,46 @@ class DataFingerprint:
 
 
 def _is_noiseless(data: Any) -> bool:
-    """Return whether so many reads agree that a few differing examples cannot be due to a rare augmentation."""
-    sample = _sample(data, is_thorough=False, repeats=NOISE_REPEATS)
-    reads = [] if sample is None else list(sample.fields.values())
-    return bool(reads) and all(first == second and len(first) >= MIN_NOISELESS for first, second in reads)
+    """Return whether so many reads agree that a few differing examples cannot be due to a rare augmentation.
+
+    The answer must not depend on the speed of the reads, so only the first noise ends them early.
+    """
+    indices = sampled_indices(len(data))[:SPACED_EXAMPLES]
+    with _undoing_reads(data) as readable:
+        if readable is None:
+            return False
+        for _ in range(NOISE_REPEATS):
+            fields = _read_twice(readable, indices)
+            if not fields or any(first != second for first, second in fields.values()):
+                return False
+    return True
 
 
-def _sample(data: Any, is_thorough: bool, repeats: int = 1) -> m.DataSample | None:
-    is_stored = type(data) in STORED
+def _sample(data: Any, is_thorough: bool) -> m.DataSample | None:
     blocks = {field: _block_summaries(rows) for field, rows in _stored_tensors(data).items()} if is_thorough else {}
-    indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES] * repeats
+    indices = sampled_indices(len(data))[: None if is_thorough and not blocks else SPACED_EXAMPLES]
+    with _undoing_reads(data) as readable:
+        if readable is None:
+            return None
+        return m.DataSample(len(readable), _read_twice(readable, indices), blocks, type(data) in STORED)
+
+
+@contextlib.contextmanager
+def _undoing_reads(data: Any) -> Iterator[Any]:
+    """Yield a version of a dataset whose reads are undone after the block, or None if they could not be."""
+    if type(data) in STORED:
+        yield data
+        return
     with contextlib.ExitStack() as undo:
-        if not is_stored:
-            for stream in generators.find(data, depth=STREAM_DEPTH, is_wanted=_is_stream):
-                if not (isinstance(stream, io.IOBase) and stream.seekable()):
-                    return None  # An example that was taken from it could not be put back.
-                undo.callback(stream.seek, stream.tell())
-            undo.enter_context(IsolatedRng(0))
-            for generator in generators.find(data):
-                undo.callback(generators.set_state, generator, generators.get_state(generator))
-            data = _detached(data)
-        return m.DataSample(len(data), _read_twice(data, indices), blocks, is_stored)
+        for stream in generators.find(data, depth=STREAM_DEPTH, is_wanted=_is_stream):
+            if not (isinstance(stream, io.IOBase) and stream.seekable()):
+                yield None  # An example that was taken from it could not be put back.
+                return
+            undo.callback(stream.seek, stream.tell())
+        undo.enter_context(IsolatedRng(0))
+        for generator in generators.find(data):
+            undo.callback(generators.set_state, generator, generators.get_state(generator))
+        yield _detached(data)
 
 
 class _StoredRows:
