@@ -1,4 +1,4 @@
-PYTHON ?= python3.11
+PYTHON ?= python$(file < .python-version)
 BIN := .venv/bin
 READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.

@@ -519,7 +519,9 @@ def job(base: Job | None = None, **changes: Any) -> Job:
     base = base or Job()
     was_named = {"workers": base.names_workers, "save_every": base.names_save_every, "seed": base.names_seed}
     kept = {name: getattr(base, name) for name in names if was_named.get(name, True)}
-    return type(base)(**kept | ({"via": "auto"} if base.chooses_backend else {}) | changes)
+    if base.chooses_backend:
+        kept["via"] = "auto"
+    return type(base)(**kept | changes)
 
 
 def for_group(base: Job, machines: int) -> Job:

@@ -156,7 +156,7 @@ def _notice_once(text: str) -> None:
         logging.getLogger("paceline").addFilter(lambda record: record.getMessage() != text)
 
 
-TORCH = Library("torch", (2, 9), (2, 13))
+TORCH = Library("torch", (2, 10), (2, 16))
 """`torch_private.py` checks its private names, and `train/patches/table.py` the targets of the patches."""
 
 TRANSFORMERS = Library(
@@ -196,7 +196,7 @@ PEFT = Library("peft", (0, 18), (0, 22), required={"peft": "PeftModel get_peft_m
 TRL = Library(
     "trl",
     (0, 24),
-    (1, 20),
+    (1, 21),
     recent={
         "trl.trainer.dpo_trainer": "create_model_from_path",
         "trl.trainer.dpo_trainer:DPOTrainer": "_precompute_ref_logps",

@@ -51,6 +51,10 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Triton would report its frozen objects as leaks at exit.
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Tests of devices have processes of their own: `pytest tests/devices`."""
     named = any(Path(word.partition("::")[0]).parts[:2] == ("tests", "devices") for word in config.args)

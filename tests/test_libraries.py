@@ -44,7 +44,7 @@ def test_an_untested_torch_gets_one_notice(monkeypatch: pytest.MonkeyPatch, capf
 def test_a_missing_target_of_a_patch_is_named_before_anything_is_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     save = torch.save
     monkeypatch.delattr(torch.amp.GradScaler, "_unscale_grads_")
-    with pytest.raises(VersionError, match=r"GradScaler\._unscale_grads_.*'torch>=2\.9,<"), table.applied():
+    with pytest.raises(VersionError, match=r"GradScaler\._unscale_grads_.*'torch>=2\.10,<"), table.applied():
         pass
     assert torch.save is save
     with table.applied(enabled=False):

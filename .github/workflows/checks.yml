@@ -24,7 +24,7 @@ jobs:
     timeout-minutes: 90
     # The tests need root, and install Debian's packages. Ubuntu's Chromium is a snap.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       # --privileged allows network namespaces and mounts. --init reaps the processes that tests orphan.
       options: --privileged --init --shm-size 4g
       volumes:
@@ -60,7 +60,7 @@ jobs:
       - name: Install the CPU build of PyTorch
         # PyPI's build brings several GB of CUDA libraries. `make` keeps this one, because it satisfies the pin.
         run: |
-          python3.11 -m venv .venv
+          python3 -m venv .venv
           .venv/bin/pip install --quiet --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
 
       - run: .ci/run

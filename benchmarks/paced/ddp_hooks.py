@@ -1,7 +1,4 @@
-"""PyTorch's compressing communication hooks for DDP, set up so that they are fast on Gloo.
-
-This file has no `from __future__ import annotations`, because DDP compares a hook's annotations with the real classes.
-"""
+"""PyTorch's compressing communication hooks for DDP, set up so that they are fast on Gloo."""
 
 import torch
 import torch.distributed as dist

@@ -63,7 +63,8 @@ def _job_of_command(sets: list[str]) -> Job:
     if settings.get("ddp"):
         what = "`paceline check` compares with one process, and a run with --ddp has the result of torchrun instead"
         raise JobError(what, "start it with `paceline run --ddp`, and compare its output with torchrun's")
-    return jobs.job(**{"machines": 2} | settings)
+    settings.setdefault("machines", 2)
+    return jobs.job(**settings)
 
 
 def _with_command(job: Job) -> Job:

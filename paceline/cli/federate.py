@@ -96,9 +96,14 @@ def simulate(
         raise JobError(f"--data takes one pattern, but the shell has expanded it to {data} and more", fix)
     if unused:
         raise JobError(f"unexpected argument {unused[0]!r}", "put the script's own arguments after --")
-    settings = _read(target) | flags | ({"data": data} if data else {}) | ({"argv": json.loads(argv)} if argv else {})
+    settings: dict[str, Any] = _read(target) | flags
+    if data:
+        settings["data"] = data
+    if argv:
+        settings["argv"] = json.loads(argv)
     settings |= _merged(settings, resume, args=args, schedule=schedule)
-    _show(federated.simulate(**settings | {"resume": resume or None}), json_)
+    settings["resume"] = resume or None
+    _show(federated.simulate(**settings), json_)
 
 
 @app.command(alias="enroll")
@@ -160,7 +165,8 @@ def serve(
     with _stderr_without_blocking():
         if table.get("argv"):
             logger.warning("argv = %s is not sent: each site chooses its script's command line", table["argv"])
-        run = federated.serve(**settings | {key: value for key, value in own.items() if value}).wait()
+        settings.update((key, value) for key, value in own.items() if value)
+        run = federated.serve(**settings).wait()
     _show(run, json_)
 
 

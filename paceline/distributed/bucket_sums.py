@@ -44,9 +44,9 @@ class Collectives:
         # The splits count bytes. No rank sends to itself.
         splits = [0 if rank == self.rank else sent.shape[1] for rank in range(self.size)]
         flat = sent.contiguous().view(-1)
-        self._works.append(
-            dist.all_to_all_single(received.view(-1), flat, splits, splits, group=self._process_group, async_op=True)
-        )
+        work = dist.all_to_all_single(received.view(-1), flat, splits, splits, group=self._process_group, async_op=True)
+        assert work is not None
+        self._works.append(work)
 
     def finish(self) -> None:
         while self._works:

@@ -3,8 +3,6 @@
 Each bucket starts to travel when DDP hands it over. The hook's call for the last bucket then completes all of them,
 just before DDP would wait for them anyway. Every collective thus starts in a call of the hook, and never in a
 callback, so all ranks start them in the same order.
-
-This file has no `from __future__ import annotations`, because DDP compares a hook's annotations with the real classes.
 """
 
 import logging

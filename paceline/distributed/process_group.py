@@ -93,7 +93,7 @@ class CollectiveGroup(dist.ProcessGroup):
     may_slice = True
 
     def __init__(self, rank: int, size: int) -> None:
-        super().__init__(rank, size)  # type: ignore[call-arg]
+        super().__init__(rank, size)
 
     def start(self, collective: Collective, result: Sequence[Tensor], options: Options) -> Any:
         """Begin a collective, and return a `Work` whose future gives `result`. It ends after all earlier ones."""

@@ -115,7 +115,7 @@ def _draw(
     for client, rows in enumerate(partitions):
         while len(rows) < min_size:
             donor = int(sizes.argmax())
-            count = min(min_size - len(rows), sizes[donor] - min_size)
+            count = min(min_size - len(rows), int(sizes[donor]) - min_size)
             rows += [partitions[donor].pop() for _ in range(count)]  # Neighbours share a class, which keeps the skew.
             sizes[[client, donor]] += count, -count
     return [generator.permutation(rows).tolist() for rows in partitions]

@@ -73,7 +73,7 @@ class TorchMesh(RankMesh):
         # No dimension reuses the default group, which a library's collectives may take over.
         own_groups: Any = dict.fromkeys(DIMENSIONS, backends)
         self.device_mesh = init_device_mesh(device.type, shape, mesh_dim_names=DIMENSIONS, backend_override=own_groups)
-        self.control_group = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
+        self.control_group: Any = dist.new_group(backend="gloo", timeout=timedelta(seconds=timeout_s))
         self.stage = self
         if parallel.pipeline > 1:
             stage = self.stage = copy.copy(self)

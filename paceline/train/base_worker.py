@@ -357,7 +357,8 @@ class BaseWorker(ABC):
         known, parameters = set(model.parameters()), list[torch.Tensor]()
         for part in parts or (model,):
             is_group = isinstance(part, Iterable) and not isinstance(part, torch.Tensor)
-            found = list(part.parameters() if isinstance(part, nn.Module) else part if is_group else [part])
+            members: Any = part.parameters() if isinstance(part, nn.Module) else part if is_group else [part]
+            found = list(members)
             if not all(isinstance(each, torch.Tensor) and each in known for each in found):
                 what = f"whole_parameters() got a {type(part).__name__} that is not part of the prepared model"
                 raise ModelError(what, "pass its modules or parameters, or nothing")

@@ -306,7 +306,7 @@ def test_a_host_that_cannot_take_part_is_explained_before_the_program_starts(lab
         (f"--hosts {ALIAS},stranger", 7, "log in to stranger: ssh does not know its host key", "`ssh stranger` once"),
         (f"--hosts {ALIAS} --remote-python {empty}", 2, f"{ALIAS} has no paceline in {empty}", install),
         (f"--hosts {ALIAS} --remote-python {older}", 2, f"{ALIAS} has paceline 0.0.1", install),
-        (f"--hosts {ALIAS} --remote-python /nowhere", 2, "no Python 3.11 or newer at '/nowhere'", "--remote-python"),
+        (f"--hosts {ALIAS} --remote-python /nowhere", 2, "no Python 3.14 or newer at '/nowhere'", "--remote-python"),
         (f"--hosts {ALIAS} --remote-folder {lab.full}", 8, "No space left on device", "free disk space there"),
     ]
     known = (lab.server.folder / "known").read_text()

@@ -65,6 +65,9 @@ class Stream:
     def synchronize(self) -> None:
         books.wait(dict(self.seen))
 
+    def is_capturing(self) -> bool:
+        return False
+
     def __enter__(self) -> None:
         _entered().append(self)
 

@@ -268,7 +268,7 @@ def test_invalid_options_fail_before_measuring(tmp_path: Path, monkeypatch: pyte
         ("return model, x", ScriptError, r"the loss of mine.py:build is a tensor of shape \(4, 3\)"),
         ("return model, x, lambda out: 1.0", ScriptError, "the loss of mine.py:build is float"),
         ("return model, x, lambda out: out.detach().sum()", ScriptError, "without a gradient"),
-        ("return model, torch.ones(2, 2)", TrainError, "mine.py:build raised RuntimeError: mat1 and mat2"),
+        ("return model, torch.ones(2, 2)", TrainError, "mine.py:build raised RuntimeError: .*mat1 and mat2"),
         ("raise ValueError('no')", TrainError, r"mine.py:build raised ValueError: no \(mine.py, line 5\)"),
         ("return )", ScriptError, "does not compile"),
     ],

@@ -177,8 +177,7 @@ def test_a_module_has_the_parameters_and_operations_that_torch_counts() -> None:
     before = {name: value.clone() for name, value in model.state_dict().items()}
     found = from_module(model, ids)
     assert int(found.parameters) == sum(p.numel() for p in model.parameters())
-    attention = 3 * 2 * 4 * 64 * 64 * 96  # which torch does not count on CPUs
-    assert found.forward_flops * 2 == pytest.approx(counter.get_total_flops() + attention)
+    assert found.forward_flops * 2 == pytest.approx(counter.get_total_flops())
     assert all(value.equal(before[name]) for name, value in model.state_dict().items())
     assert next(model.parameters()).device.type == "cpu"
     assert not model._forward_hooks

@@ -111,6 +111,7 @@ def test_variables_count_as_flags(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_every_other_flag_is_refused_by_name() -> None:
     kept = "help nnodes nproc_per_node standalone max_restarts module no_python role rdzv_id master_addr master_port"
+    kept += " print_completion"  # It ends the command with its own output, as under torchrun.
     others = [each for each in run.get_args_parser()._actions if each.option_strings and each.dest not in kept.split()]
     assert len(others) > 10
     for action in others:

@@ -232,7 +232,7 @@ def test_the_environment_that_is_nearest_to_fitting_is_named():
     found = [Found("/usr/bin/python3"), Found("/old/python", is_too_old=True), Found("/env/python", "0.0.1")]
     assert "has paceline 0.0.1 in /env/python" in failures.environment_error(HOST, "", found).what
     assert "no paceline in /usr/bin/python3" in failures.environment_error(HOST, "", found[:2]).what
-    assert "no Python 3.11" in failures.environment_error(HOST, "", found[1:2]).what
+    assert "no Python 3.14" in failures.environment_error(HOST, "", found[1:2]).what
     other_build = Found("/env/python", __version__, error="No module named 'paceline.runtime.ssh'")
     assert "--force-reinstall" in failures.environment_error(HOST, "", [other_build]).fix
 

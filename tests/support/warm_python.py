@@ -119,8 +119,10 @@ def _server():
 
 def _serve(requests, modules):
     gc.disable()
+    sys.modules["triton"] = None  # At each exit, it would report the objects that `serve` freezes as leaks.
     for name in modules:
         importlib.import_module(name)
+    del sys.modules["triton"]
     _, (words, cwd, env, namespace), outputs = fork_server.serve(requests)  # Only the forks return.
     requests.close()
     gc.enable()

@@ -89,7 +89,7 @@ def test_the_fingerprint_does_not_affect_the_dataset() -> None:
 WRITERS: dict[str, Callable[[str], object]] = {
     "safetensors": lambda path: save_file({"x": IMAGES}, path),
     "torch": lambda path: torch.save(1, path),
-    "torchscript": lambda path: torch.jit.save(torch.jit.trace(nn.Linear(8, 1), IMAGES), path),
+    "torchscript": lambda path: torch.jit._trace.trace(nn.Linear(8, 1), IMAGES).save(path),
     "numpy": lambda path: np.savez(path, x=1),
     "pathlib": lambda path: Path(path).write_text("new"),
     "copy": lambda path: shutil.copy(__file__, path),

@@ -46,7 +46,7 @@ def test_it_is_the_file_that_pytorch_writes(tmp_path: Path, monkeypatch: pytest.
     Path("latest").symlink_to("model")
     torch_save.save(2, "latest", _use_new_zipfile_serialization=False)
     assert os.readlink("latest") == "model"
-    assert torch.load("model") == 2
+    assert torch.load("model", weights_only=False) == 2
     assert Path("model").stat().st_mode & 0o777 == 0o600
     torch_save.save(3, os.devnull)
     with open("open", "wb") as file:

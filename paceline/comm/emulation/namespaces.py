@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from paceline.comm.emulation import latency_switch as switch
+from paceline.comm.emulation import latency_switch
 
 CLONE_NEWNET = 0x40000000
 NAMESPACES = Path("/run/netns")
@@ -52,8 +52,8 @@ def star(
             center = f"{names[0].rpartition('-')[0]}-switch0"
             _run(f"ip -n {center} link del bridge")
             with inside(center):
-                ports = switch.ports([f"port{i}" for i in range(hosts)])
-            stack.enter_context(switch.forwarding(ports, delays_s))
+                ports = latency_switch.ports([f"port{i}" for i in range(hosts)])
+            stack.enter_context(latency_switch.forwarding(ports, delays_s))
         yield names
 
 

@@ -56,7 +56,7 @@ class History:
         self._connected_at: dict[str, float] = {}
         for event in replay(path, *TYPES):
             self._add(event)
-        self.rounds = [each.fields | {"t": each.t} for each in self._attempts]
+        self.rounds: list[Event] = [each.fields | {"t": each.t} for each in self._attempts]
         self.evaluations = list(self._evaluations.values())
         self.applied = ev.applied_rounds(self._attempts, self.closed)
         statuses = {each.round: each.status for each in self._attempts}

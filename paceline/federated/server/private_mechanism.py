@@ -84,7 +84,8 @@ class PrivateMechanism(Mechanism):
         self._release = self._next_release
         # The divisor is the expected cohort, because the actual one would reveal whether a client took part.
         self._divisor = settings.sampling_rate * max(settings.clients, len(state.clients) - len(state.revoked))
-        draws = (noise.uniform if settings.secret_sampling else self.generator(number).random)(self._population)
+        size = self._population
+        draws = noise.uniform(size) if settings.secret_sampling else self.generator(number).random(size)
         if settings.sampling == "fixed" and settings.clients_per_round:
             self._divisor = settings.clients_per_round
             is_drawn = draws.argsort() < settings.clients_per_round

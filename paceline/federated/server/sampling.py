@@ -11,7 +11,7 @@ def fixed(candidates: Sequence[str], size: int, generator: np.random.Generator) 
     """Draw `size` clients without replacement. Return all if `size` is 0 or exceeds their number."""
     if not 0 < size < len(candidates):
         return list(candidates)
-    return [candidates[index] for index in np.sort(generator.choice(len(candidates), size, replace=False))]
+    return [candidates[index] for index in np.sort(generator.choice(len(candidates), size, replace=False)).tolist()]
 
 
 def poisson(candidates: Sequence[str], rate: float, generator: np.random.Generator) -> list[str]:

@@ -78,7 +78,7 @@ def encode(query: Query, batches: Iterable[np.ndarray], min_count: int) -> np.nd
             column.add(values[~np.isnan(values)])
     moments, cells, is_withheld = [], [], False
     for column in columns:
-        shown = _without_small_cells(column.cells, column.count - column.cells.sum(), min_count)
+        shown = _without_small_cells(column.cells, column.count - int(column.cells.sum()), min_count)
         is_shown = column.count >= min_count
         is_withheld |= bool((shown != column.cells).any() or (column.count and not is_shown))
         moments.append(np.concatenate([[column.count], _digits(column.sum), _digits(column.squares)]) * is_shown)

@@ -41,6 +41,9 @@ def to_toml(plan: Plan, tasks: Sequence[Task], script: str) -> str:
     when = (
         f"quorum:{k}" if pace.when == "quorum" else f"ssp:{pace.slack}" if pace.when == "ssp" else POLICIES[pace.when]
     )
+    exchange = _exchange(plan, task)
+    if parallel.ranks > 1:
+        exchange["overlap"] = jobs.Job().overlap
     job = jobs.job(
         script=script,
         workers=strategy.data // parallel.fsdp,
@@ -52,7 +55,7 @@ def to_toml(plan: Plan, tasks: Sequence[Task], script: str) -> str:
         accumulate=accumulate,
         args={"micro_batch": micro_batch},
         every=pace.every,
-        **_exchange(plan, task) | ({"overlap": jobs.Job().overlap} if parallel.ranks > 1 else {}),
+        **exchange,
     )
     changed = changed_settings(job)
     missing, count = runnable.unsupported(plan, task), runnable.hosts(plan, task.cluster)

@@ -159,7 +159,7 @@ def has_contents(file: BinaryIO, listed: m.ProjectFile) -> bool:
     """Return whether a newly opened file has the listed size and hash."""
     if os.fstat(file.fileno()).st_size != listed.nbytes:
         return False
-    return hashlib.file_digest(file, "sha256").hexdigest() == listed.sha256  # type: ignore[arg-type]
+    return hashlib.file_digest(file, "sha256").hexdigest() == listed.sha256  # type: ignore[call-overload]
 
 
 def _identity(file: BinaryIO) -> tuple[int, ...]:

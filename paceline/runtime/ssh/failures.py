@@ -98,7 +98,7 @@ def environment_error(host: SshHost, named: str, found: Sequence[Found]) -> Pace
     other = "name another environment with --remote-python PATH"
     usable = [each for each in found if each.version or not each.is_too_old]
     if not usable:
-        what = f"{host.text} has no Python 3.11 or newer {f'at {named!r}' if named else 'in the usual places'}"
+        what = f"{host.text} has no Python 3.14 or newer {f'at {named!r}' if named else 'in the usual places'}"
         return VersionError(what, f"create an environment there and install paceline in it, or {other}")
     best = max(usable, key=lambda each: bool(each.version or each.error))
     python = printable(best.python)

@@ -26,7 +26,7 @@ FOLDERS_OF_ENVIRONMENTS = (*(f"{folder}/envs" for folder in CONDA_FOLDERS), "~/.
 PROBE = f"""
 import json, sys
 sys.path[:] = [each for each in sys.path if each]
-found = dict(type="Found", python=sys.executable, is_too_old=sys.version_info < (3, 11))
+found = dict(type="Found", python=sys.executable, is_too_old=sys.version_info < (3, 14))
 try:
     import paceline
     found["version"] = paceline.__version__

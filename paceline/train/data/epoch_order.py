@@ -56,7 +56,7 @@ class IsolatedRng:
             _set_random_state(self._state)
             return
         torch.default_generator.manual_seed(self._seed)
-        np.random.set_bit_generator(np.random.MT19937(self._numpy_seed))  # type: ignore[attr-defined]
+        np.random.set_bit_generator(np.random.MT19937(self._numpy_seed))
         random.seed(self._python_seed)
         if (devices := rng_state.accelerator_module()) is not None:
             devices.manual_seed(self._seed)
@@ -69,12 +69,12 @@ class IsolatedRng:
 
 def _random_state() -> tuple[Any, ...]:
     on_device = None if (devices := rng_state.accelerator_module()) is None else devices.get_rng_state()
-    return torch.get_rng_state(), np.random.get_bit_generator(), random.getstate(), on_device  # type: ignore[attr-defined]
+    return torch.get_rng_state(), np.random.get_bit_generator(), random.getstate(), on_device
 
 
 def _set_random_state(state: tuple[Any, ...]) -> None:
     torch.set_rng_state(state[0])
-    np.random.set_bit_generator(state[1])  # type: ignore[attr-defined]
+    np.random.set_bit_generator(state[1])
     random.setstate(state[2])
     if state[3] is not None:
         rng_state.accelerator_module().set_rng_state(state[3])

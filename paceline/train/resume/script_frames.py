@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import dis
 import functools
 import importlib.metadata
@@ -56,7 +55,7 @@ class ScriptCode:
         return self._known[module]
 
     def scopes(self) -> dict[str, Values]:
-        """Return the locals and globals of the script's running functions. After changes, call `write_back`."""
+        """Return the locals and globals of the script's running functions. Changes apply at once."""
         found: dict[str, Values] = {}
         for frame in frames():
             if (module := module_of(frame)) in self:
@@ -66,7 +65,7 @@ class ScriptCode:
         return found
 
     def generator_scopes(self) -> list[Values]:
-        """Return the locals of the script's running generators, innermost first. After changes, call `write_back`."""
+        """Return the locals of the script's running generators, innermost first. Changes apply at once."""
         running = (frame for frame in frames() if module_of(frame) in self)
         return [frame.f_locals for frame in running if frame.f_code.co_flags & inspect.CO_GENERATOR]
 
@@ -81,13 +80,6 @@ class ScriptCode:
         running = [frame.f_globals for frame in frames() if package_of(module_of(frame)) not in LIBRARIES]
         modules = [(name, module) for name, module in sys.modules.copy().items() if type(module) is ModuleType]
         return running + [vars(module) for name, module in modules if vars(module).get("__file__") and name in self]
-
-    def write_back(self) -> None:
-        """Apply changes to the result of `scopes`. Since Python 3.13, they apply at once."""
-        if sys.version_info < (3, 13):
-            for frame in frames():
-                if module_of(frame) in self and frame.f_code.co_flags & inspect.CO_NEWLOCALS:
-                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
 def _module_name(thing: Any) -> str:

@@ -220,7 +220,6 @@ class ScriptVariables:
             for name, (kind, value, *_) in self._initial.get(scope, {}).items():
                 if kind in SIMPLE and name in values and size_of(values[name]) < INFINITE:
                     values[name] = value
-        self._code.write_back()
         self._build(saved.get("built", {}), wanted)
         scopes = self._scopes(wanted)
         for scope in wanted:
@@ -229,7 +228,6 @@ class ScriptVariables:
                 self._load(scope, scopes[scope], of_scope)
             else:
                 _lose_scope(scope, scopes, of_scope)
-        self._code.write_back()
 
     def _build(self, saved: Mapping[str, Values], wanted: list[str]) -> None:
         """Create the objects that the saved loop had created."""
@@ -246,7 +244,6 @@ class ScriptVariables:
                     scopes[scope][name] = builder.build(description, scopes[scope].get(name))
                 except NotBuildableError:
                     scopes[scope][name] = Lost(label(scope, name))
-        self._code.write_back()
 
     def _load(self, scope: str, values: Values, saved: Mapping[str, Values]) -> None:
         for name, value in saved["plain"].items():
@@ -289,7 +286,6 @@ class ScriptVariables:
         for values, saved in zip(self._code.generator_scopes(), copies, strict=False):
             for name, value in saved.items():
                 values[name] = in_place(values.get(name), value)
-        self._code.write_back()
 
     def numbers(self) -> dict[str, Values]:
         """Return the numbers that the loop has changed, by scope and name. This is cheap enough for every step."""
@@ -305,7 +301,6 @@ class ScriptVariables:
         """Restore the result of `numbers`."""
         for scope, values in self._scopes(saved).items():
             self._load(scope, values, {kind: {} for kind in KINDS} | {"plain": saved.get(scope, {})})
-        self._code.write_back()
 
     def scores(self) -> Record:
         """Return copies of the counters and scores that the loop has changed, for an `EpochHistory`."""
@@ -331,7 +326,6 @@ class ScriptVariables:
                 if values.get(name) is None or is_score(values[name]):
                     values[name] = in_place(values.get(name), copy_score(value))
                 self._save_always(scope, name)
-        self._code.write_back()
 
     def _save_always(self, scope: str, name: str) -> None:
         if name not in self.first_scores.get(scope, {}):  # Otherwise `load_state_dict` knows its initial value.
