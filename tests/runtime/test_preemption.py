@@ -58,8 +58,9 @@ def test_sigterm_to_one_process_saves_the_run(tmp_path: Path, target: str, setti
     preempted.check_resumed(folder, **settings)
 
 
-def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path) -> None:
-    preempt(tmp_path / "runs" / "run", "loader", workers=1, args={"context": "spawn"})
+@pytest.mark.parametrize("context", ["spawn", None])
+def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path, context: str | None) -> None:
+    preempt(tmp_path / "runs" / "run", "loader", workers=1, args={"context": context})
     assert checkpoint_folder.committed(tmp_path / "runs" / "run") == [0]
 
 

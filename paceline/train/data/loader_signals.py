@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import multiprocessing.forkserver
 import multiprocessing.util
 import os
 import signal
@@ -11,11 +12,14 @@ import threading
 from collections.abc import Iterator
 from multiprocessing import resource_tracker
 from multiprocessing.context import BaseContext, SpawnContext, SpawnProcess
+from typing import Any
 
 from paceline import signals
 
+FORK_SERVER_MODULE = "paceline.train.data.fork_server_signals"
+
 defers_sigterm = threading.Event()
-"""Set while this process answers SIGTERM with a checkpoint."""
+"""Set while this process answers SIGTERM with a checkpoint, and in the fork server of such a process."""
 
 
 @contextlib.contextmanager
@@ -26,9 +30,22 @@ def protecting_helpers() -> Iterator[None]:
         return
     defers_sigterm.set()
     try:
-        yield
+        with _protecting_fork_server():
+            yield
     finally:
         defers_sigterm.clear()
+
+
+@contextlib.contextmanager
+def _protecting_fork_server() -> Iterator[None]:
+    """Add to the modules that the fork server imports, if it starts during the block."""
+    server: Any = multiprocessing.forkserver._forkserver
+    if hasattr(signal, "sigwaitinfo"):
+        server.set_forkserver_preload([*server._preload_modules, FORK_SERVER_MODULE])
+    try:
+        yield
+    finally:
+        server.set_forkserver_preload([name for name in server._preload_modules if name != FORK_SERVER_MODULE])
 
 
 def _after_fork(is_wanted: threading.Event) -> None:
@@ -74,14 +91,15 @@ def forward_sigterm() -> None:
     """
     if hasattr(signal, "sigwaitinfo"):
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
-        parent = getattr(multiprocessing.parent_process(), "pid", 0)
+        parent: Any = multiprocessing.parent_process()
+        forked_by = os.getppid()  # This may be a fork server, which outlives the parent.
 
         def forward() -> None:
             with contextlib.suppress(ProcessLookupError):
-                while signal.sigwaitinfo([signal.SIGTERM]).si_pid not in (parent, os.getpid()):
-                    if os.getppid() != parent:
+                while signal.sigwaitinfo([signal.SIGTERM]).si_pid not in (parent.pid, os.getpid()):
+                    if os.getppid() != forked_by or not parent.is_alive():
                         break
-                    os.kill(parent, signal.SIGTERM)
+                    os.kill(parent.pid, signal.SIGTERM)
             _terminate()
 
         threading.Thread(target=forward, name="paceline-sigterm", daemon=True).start()
