@@ -254,6 +254,34 @@ def test_copies_draw_the_same_numbers_and_their_helpers_other_ones(tmp_path):
     assert first[0] == b"own"
 
 
+POOL = """
+import multiprocessing
+
+def draw():
+    import numpy.random
+    print(numpy.random.random())
+
+if __name__ == "__main__":
+    for _ in range(2):
+        helper = multiprocessing.Process(target=draw)
+        helper.start()
+        helper.join()
+"""
+
+
+def test_forked_helpers_that_import_numpy_draw_different_numbers(tmp_path):
+    (tmp_path / "pool.py").write_text(POOL)
+
+    def copy(name):
+        (tmp_path / name).mkdir()
+        variables = {"PYTHONPATH": str(SITE), channel.FOLDER: str(tmp_path / name), channel.SEED: "5"}
+        return subprocess.check_output([sys.executable, tmp_path / "pool.py"], env=os.environ | variables).split()
+
+    first = copy("a")
+    assert first == copy("b")
+    assert first[0] != first[1]
+
+
 def test_each_copy_sees_its_own_gpus(monkeypatch):
     monkeypatch.setenv(GPUS, "3,5,6,7")
     assert [gpus_of(0, 1), gpus_of(1, 1), gpus_of(4, 1), gpus_of(1, 2)] == ["3", "5", "3", "6,7"]

@@ -99,6 +99,11 @@ def _sibling_index(folder: str) -> int:
     return index
 
 
+def _child_seed(parent_seed: int, folder: str) -> int:
+    index = _sibling_index(folder)
+    return (parent_seed * 1_000_003 + index if index else parent_seed) % 2**32
+
+
 def _import_paceline(name: str) -> Any:
     try:
         return importlib.import_module(name)
@@ -119,9 +124,15 @@ def _start(folder: str) -> None:
         return
     seed = int(os.environ[SEED].lstrip("="))
     if not os.environ[SEED].startswith("="):  # That marks a repetition of the training process.
-        seed = (seed * 1_000_003 + index if (index := _sibling_index(folder)) else seed) % 2**32
+        seed = _child_seed(seed, folder)
     os.environ[SEED] = str(seed)
     environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
+
+    started = os.getpid()
+
+    def own_seed() -> int:
+        """The processes of a pool are forks, and each may be the first to import a library."""
+        return seed if os.getpid() == started else _child_seed(seed, folder)
 
     def on_torch(_torch: Any) -> None:
         _import_paceline("paceline.runtime.program.preparation").prepare_process(environment, working_folder)
@@ -131,8 +142,8 @@ def _start(folder: str) -> None:
     for name in LARGE_IMPORTS:
         watcher.after_import(name, lambda _: None)
     for name in ("random", "numpy.random"):  # All copies must split their data alike. The program's own seeds follow.
-        watcher.after_import(name, lambda module: module.seed(seed))
-    watcher.after_import("torch", lambda torch: torch.manual_seed(seed))
+        watcher.after_import(name, lambda module: module.seed(own_seed()))
+    watcher.after_import("torch", lambda torch: torch.manual_seed(own_seed()))
     if os.path.exists(os.path.join(folder, CHECK)) and _start_check(watcher):
         return
     watcher.after_import("torch", on_torch)
