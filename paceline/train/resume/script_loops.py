@@ -6,7 +6,6 @@ import dis
 import functools
 import inspect
 import itertools
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 from paceline.errors import ResumeError, ScriptError
 from paceline.train.resume.script_frames import LIBRARIES, frames, is_read, module_of, package_of
 
-STORES = {"STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "STORE_FAST_LOAD_FAST"}
+STORES = {"STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF"}
 
 INTEGRATIONS = {
     "transformers.trainer": "distributed(Trainer) from paceline.integrations.huggingface",
@@ -148,11 +147,12 @@ def _for_loops(code: CodeType) -> list[tuple[str, range]]:
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     found = []
     for loop, store in itertools.pairwise(instructions):
-        if loop.opname == "FOR_ITER" and store.opname in STORES:
+        if loop.opname == "FOR_ITER" and _stored(store):
+            name = _stored(store)[0]
             body = [each for each in instructions if store.offset <= each.offset < loop.argval]
             lines = [each.positions.lineno for each in body if each.positions and each.positions.lineno]
-            if lines and Counter(_stored(each) for each in body if each.opname in STORES)[_stored(store)] == 1:
-                found.append((_stored(store), range(lines[0] + 1, max(lines) + 1)))
+            if lines and sum(name in _stored(each) for each in body) == 1:
+                found.append((name, range(lines[0] + 1, max(lines) + 1)))
     return found
 
 
@@ -162,12 +162,25 @@ def _index_variables(code: CodeType) -> dict[int, str]:
     instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
     found = {}
     for loop, unpack, store in zip(instructions, instructions[1:], instructions[2:], strict=False):
-        if loop.opname == "FOR_ITER" and unpack.opname == "UNPACK_SEQUENCE" and store.opname.startswith("STORE_"):
+        if loop.opname == "FOR_ITER" and unpack.opname == "UNPACK_SEQUENCE" and _stored(store):
+            name = _stored(store)[0]
             body = [each for each in instructions if store.offset < each.offset < loop.argval]
-            if not any(each.opname in STORES and _stored(each) == _stored(store) for each in body):
-                found[loop.offset] = _stored(store)
+            if not any(name in _stored(each) for each in body):
+                found[loop.offset] = name
     return found
 
 
-def _stored(store: dis.Instruction) -> str:
-    return str(store.argval[0] if isinstance(store.argval, tuple) else store.argval)
+def _stored(instruction: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables that an instruction assigns. The compiler merges two neighbouring instructions into one.
+
+    >>> def loop(pairs):
+    ...     for step in range(3):
+    ...         loss, step = pairs[step]
+    >>> _for_loops(loop.__code__)
+    []
+    """
+    if instruction.opname == "STORE_FAST_STORE_FAST":
+        return tuple(instruction.argval)
+    if instruction.opname == "STORE_FAST_LOAD_FAST":
+        return tuple(instruction.argval[:1])
+    return (instruction.argval,) if instruction.opname in STORES else ()
