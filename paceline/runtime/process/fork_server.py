@@ -12,7 +12,6 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from paceline import signals
 from paceline.log import ignoring_errors
@@ -94,13 +93,9 @@ def reap(alive: set[int], codes: dict[int, int]) -> None:
 
 def warm_up() -> None:
     """Import everything that workers and servers need, without initialising CUDA, which does not survive a fork."""
-    import torch
-
     for name in (".server_session", ".worker_session", ".launched_mesh", "..server.shard_driver", "safetensors.torch"):
         importlib.import_module(name, "paceline.runtime.process")
-    importlib.import_module("torch._dynamo")  # It would otherwise keep the mock in its table of PyTorch's functions.
-    with mock.patch.object(torch.cuda, "is_available", return_value=False):
-        setup.warm_up_optimizers()
+    setup.warm_up_optimizers()
 
 
 def import_all(statements: list[str], folder: str, path: list[str]) -> None:

@@ -56,13 +56,15 @@ def use_threads(count: int) -> None:
 
 
 def warm_up_optimizers() -> None:
-    """Trigger the slow imports of the first optimizer step before any peer is waiting."""
+    """Trigger the slow imports of the first optimizer step before any peer is waiting.
+
+    SGD needs the same ones as Adam, whose step would also initialize the host's accelerator.
+    """
     import torch
 
     parameter = torch.nn.Parameter(torch.zeros(1, device="cpu"))
     parameter.grad = torch.zeros(1, device="cpu")
-    for kind in (torch.optim.SGD, torch.optim.Adam):
-        kind([parameter], lr=0.0).step()
+    torch.optim.SGD([parameter], lr=0.0).step()
 
 
 def die_with_parent() -> None:
