@@ -4,8 +4,6 @@ Each prints one JSON line per result, and `--long` repeats more often. `--write`
 benchmark, and refreshes the manual's tables. The exit code is 1 if a target is missed or a benchmark fails.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Compare paceline's all-reduce with Gloo's, in the same single-threaded processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

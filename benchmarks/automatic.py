@@ -1,7 +1,5 @@
 """What `--machines 2` costs in each step of a model that is too small for a second machine."""
 
-from __future__ import annotations
-
 import functools
 import statistics
 

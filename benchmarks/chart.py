@@ -1,7 +1,5 @@
 """Draw the README's chart of `paceline run` from the stored results."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A host's speed drifts by more than that cost. Sleeping therefore stands for comp
 checkpoint are compared with the other steps of the same run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import statistics

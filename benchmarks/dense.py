@@ -1,7 +1,5 @@
 """Transport of dense gradients and weights: push, update and pull without compute."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 from typing import Any

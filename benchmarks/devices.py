@@ -1,7 +1,5 @@
 """Training on GPUs, compared with DDP and with one plain process."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

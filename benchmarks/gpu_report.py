@@ -3,8 +3,6 @@
 The exit code is 1 if a result is wrong or a part fails, and 2 if there is no GPU. A missed speed target is only noted.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

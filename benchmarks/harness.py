@@ -1,7 +1,5 @@
 """Shared benchmark tools: interleaved cases, result rows with paired ratios, and helper process cleanup."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os
@@ -12,7 +10,7 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, wait
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -20,14 +18,12 @@ from paceline.model.allocator import keep_freed_memory
 
 END_S = 10.0
 
-Result = TypeVar("Result")
-
 
 class Unavailable(Exception):
     """This machine cannot run the benchmark, which therefore does not count as passed."""
 
 
-def interleave(cases: dict[str, Callable[[], Result]], repetitions: int) -> dict[str, list[Result]]:
+def interleave[Result](cases: dict[str, Callable[[], Result]], repetitions: int) -> dict[str, list[Result]]:
     """Run each case once per repetition, and return its results. The order alternates, so drift affects all alike."""
     seen: dict[str, list[Result]] = {name: [] for name in cases}
     for repetition in range(repetitions):
@@ -210,7 +206,7 @@ class Pair:
                 index = waiting.pop(pipe)
                 try:
                     good, value = pipe.recv()
-                except (EOFError, ConnectionResetError):
+                except EOFError, ConnectionResetError:
                     raise RuntimeError(f"helper {index} ended without a reply") from None
                 if not good:
                     raise RuntimeError(f"helper {index} failed:\n{value}")

@@ -1,7 +1,5 @@
 """Split models: memory per rank, and FSDP against PyTorch's own. `benchmarks.pipeline` has the pipeline's rows."""
 
-from __future__ import annotations
-
 import os
 import socket
 import tempfile

@@ -1,7 +1,5 @@
 """Step time of a real model on one host, against DDP and one plain process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A paceline run that executes timed requests, so that it can be interleaved with the baselines."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

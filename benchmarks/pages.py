@@ -4,8 +4,6 @@ A table stands between `<!-- NAME -->` and `<!-- /NAME -->`. On the page of all 
 manual's page about speed, it is one of `summaries.TABLES`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

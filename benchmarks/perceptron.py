@@ -1,7 +1,5 @@
 """The workload of `benchmarks.predictions`: a perceptron on one batch."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Pipeline parallelism: throughput, activation memory, the bubble and balancing."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -1,7 +1,5 @@
 """Accuracy of step-time and peak-memory predictions from a fresh hardware profile."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -5,8 +5,6 @@ output that was saved earlier; run it on the machine that measured, because it r
 run `make docs`.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import json
@@ -33,7 +31,7 @@ def read(path: Path) -> list[Row]:
             try:
                 one = json.loads(line)
                 rows[one["name"]] = one
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 raise SystemExit(f"{path.name}, line {number}: not a row of a benchmark") from None
     return list(rows.values())
 
@@ -66,7 +64,7 @@ def machine() -> str:
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
         cpu = next(line.split(":", 1)[1].strip() for line in lines if line.startswith("model name"))
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         pass
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     gpus = "".join(f", {torch.cuda.get_device_name(index)}" for index in range(torch.cuda.device_count()))

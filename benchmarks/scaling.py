@@ -1,7 +1,5 @@
 """Two machines on a slow link against one plain PyTorch process: the time of whole commands to equal held-out loss."""
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@
 SYNCHRONIZE then says how: "powersgd", or the number of steps between two averages of post-local SGD.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Run the job of `scaling_gpt` as whole commands, and measure their time and held-out loss."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

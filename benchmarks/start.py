@@ -1,7 +1,5 @@
 """Time to start a run and to replace a killed worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ Four workers, two servers. Each case is a whole run with real processes; cases a
 compared by medians within one repetition.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The short, rounded tables of `docs/speed.md`. Each function yields a header and then the rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What TCP's slow start costs a message that follows a step's computation, on a plain socket and on paceline's link."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

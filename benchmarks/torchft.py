@@ -1,7 +1,5 @@
 """Compare local SGD with torchft's DiLoCo on Gloo, using the same model, steps and links on two hosts."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

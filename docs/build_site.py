@@ -4,8 +4,6 @@ The pages link to each other across the repository, and Zensical reads only one 
 one, under their own paths.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

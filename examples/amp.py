@@ -7,8 +7,6 @@
 Under `bsp`, two workers match one process with twice the batch size. Settings (`args`): see DEFAULTS.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

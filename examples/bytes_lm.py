@@ -9,8 +9,6 @@ Settings (`args`): see DEFAULTS.
 Letters after an underscore in a tensor's name are its shape: B batch, T time, C width, V vocabulary.
 """
 
-from __future__ import annotations
-
 import math
 import sysconfig
 from pathlib import Path

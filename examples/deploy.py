@@ -5,8 +5,6 @@
 The task is to read distorted, noisy digits of 16 x 16 pixels. docs/guides/deploy.md explains each step.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import dataclasses

@@ -7,8 +7,6 @@
 Settings (`args`): epochs, batch (examples per worker and step), lr.
 """
 
-from __future__ import annotations
-
 import torch
 from sklearn.datasets import load_digits
 from torch import nn

@@ -9,8 +9,6 @@ the same examples. The emulated machines share this host's CPU, so fewer than fo
 Run `python -m examples.far_apart` from the repository. Emulating the links needs root and iproute2.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -5,8 +5,6 @@
 The images ship with scikit-learn. All models are tested on the same held-out images, which come from all sites.
 """
 
-from __future__ import annotations
-
 import tempfile
 
 import torch

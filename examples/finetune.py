@@ -9,8 +9,6 @@ pacing each connection, which needs no root. To use real machines instead:
     paceline serve examples/finetune.py:train --workers 2 --listen 0.0.0.0:7000 --preset auto --args.steps 200
 """
 
-from __future__ import annotations
-
 import sysconfig
 from pathlib import Path
 

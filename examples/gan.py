@@ -8,8 +8,6 @@ Each optimizer's step is a separate exchange. Under `bsp`, two workers match one
 Settings (`args`): see DEFAULTS.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from pathlib import Path

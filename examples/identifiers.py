@@ -8,8 +8,6 @@ An identifier's row is found by a 64-bit hash of its name, so the table needs no
 names at any time. After Mikolov et al. 2013, arXiv 1310.4546. Settings (`args`): see DEFAULTS.
 """
 
-from __future__ import annotations
-
 import hashlib
 import keyword
 import re

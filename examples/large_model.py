@@ -8,8 +8,6 @@ The text is the source of Python's `argparse`. The first run downloads the model
 memory, so it runs on the CPU, and needs about 4 GB.
 """
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import json

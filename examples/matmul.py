@@ -8,8 +8,6 @@ Every message passes through `Link.exchange`, which counts the bytes. Each funct
 brevity, and starts by taking the blocks that its rank would own.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

@@ -8,8 +8,6 @@ After Koren, Bell and Volinsky 2009, "Matrix factorization techniques for recomm
 DEFAULTS.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

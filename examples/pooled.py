@@ -11,8 +11,6 @@ instead, run this on the first, and then run the `paceline join` command that it
     paceline serve examples/pooled.py:train --machines 2 --listen 0.0.0.0:7000 --args.steps 100
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Classify digits in a Spark ML pipeline: `python examples/spark_digits.py`, with the extras spark and examples."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Keep released import paths working: one table, and the import hook that serves it."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import pkgutil

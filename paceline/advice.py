@@ -4,8 +4,6 @@ Messages are written for a train function. Errors, log records and the launcher'
 because the coordinator and the lower layers cannot know the reader. `tests/test_advice.py` keeps the table complete.
 """
 
-from __future__ import annotations
-
 has_worker = True
 """False in the processes of a `paceline run` whose library has joined on behalf of the program."""
 

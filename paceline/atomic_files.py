@@ -1,7 +1,5 @@
 """Atomic file writes, and private files for secrets."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -15,8 +15,6 @@
 | 130, 143 | ended by Ctrl-C or `paceline stop`, or by SIGTERM without a checkpoint |
 """
 
-from __future__ import annotations
-
 from paceline.advice import reworded
 
 ACCEPT_FIX = "To continue with the change on purpose, resume with --accept-changes"

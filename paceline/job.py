@@ -1,7 +1,5 @@
 """The settings of a run as one frozen dataclass, read from keywords, job files or command-line flags."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

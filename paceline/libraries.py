@@ -4,8 +4,6 @@ If a library renames a method, paceline's override is silently no longer called.
 when it is imported. `tests/integrations/test_libraries.py` keeps the lists complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import logging

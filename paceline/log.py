@@ -1,7 +1,5 @@
 """Send the `paceline` logger to stderr, independently of the application's root logger."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -8,8 +8,6 @@ Wherever SIGTERM is handled, a closed terminal (SIGHUP) counts as one SIGTERM. O
 allows no handlers, nothing here sets one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os
@@ -22,21 +20,19 @@ from collections.abc import Callable, Iterator
 from signal import SIGINT as SIGINT
 from signal import SIGTERM as SIGTERM
 from types import FrameType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from paceline.posix import discard_closed_output
 
 BLOCKED_S = 3.0
 """If a polled signal has waited for this long, the main thread is blocked, and the next one interrupts it anywhere."""
 
-Event = TypeVar("Event")
-
 
 class Blocked(KeyboardInterrupt):
     """Ends a call that has kept the main thread from answering an earlier signal."""
 
 
-class EventQueue(Generic[Event]):
+class EventQueue[Event]:
     """Signals and other events, in the order of their arrival. Any thread may `put`, and one thread calls `get`."""
 
     def __init__(self) -> None:

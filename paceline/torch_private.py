@@ -8,8 +8,6 @@ A worker calls `check_torch` when it starts. A missing name gets a notice and no
 few of them. The first use of a missing function or class raises `VersionError`.
 """
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 from collections.abc import Callable, Sequence
@@ -31,7 +29,7 @@ def _find(path: str) -> Any:
     """Return the object at "module:name", or a stand-in that raises `VersionError` when it is used."""
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         name = path.replace(":", ".")
     _missing.append(name)
 

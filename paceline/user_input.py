@@ -1,7 +1,5 @@
 """Read what users type and save: spellings of choices, and TOML or JSON files of limited size and nesting."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

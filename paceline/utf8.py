@@ -1,7 +1,5 @@
 """Recover UTF-8 text from arguments and file names that Python decoded under another locale."""
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

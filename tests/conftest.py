@@ -1,7 +1,5 @@
 """What holds for all tests: one torch thread, and hypothesis without a clock (and without chance where CI is set)."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

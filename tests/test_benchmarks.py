@@ -1,7 +1,5 @@
 """The benchmarks' own arithmetic, results page and helper processes. Nothing timed is asserted."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The command line on real processes, and the examples against what they promise."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The help of `train` and `compare`: every setting, with what it can be and what it is by default."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import re

@@ -1,7 +1,5 @@
 """The pairing and the arithmetic of `python -m benchmarks compressed_loss`, on a task that needs no download."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Check the manual's links, anchors and paths."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run shortened examples, and compare them with plain PyTorch in one process."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

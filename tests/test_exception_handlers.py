@@ -1,7 +1,5 @@
 """No handler in the package catches every exception and then drops it without a trace."""
 
-from __future__ import annotations
-
 import ast
 import logging
 from collections.abc import Iterator

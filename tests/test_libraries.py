@@ -1,7 +1,5 @@
 """The checks of other libraries' versions and names. tests/integrations/ has those that need optional libraries."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

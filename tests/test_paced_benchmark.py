@@ -1,7 +1,5 @@
 """The stand-in model and the arithmetic of `python -m benchmarks paced`. Nothing timed is asserted."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What differs on Windows and macOS. Each is imitated in a process of its own; neither has been run."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

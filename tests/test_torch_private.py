@@ -1,7 +1,5 @@
 """PyTorch's private names have one home, which knows of each one whether it exists."""
 
-from __future__ import annotations
-
 import ast
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Fine-tune each task with the exact sum and with each codec, and compare the runs that have the same seed."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator
 

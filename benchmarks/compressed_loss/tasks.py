@@ -1,7 +1,5 @@
 """The fine-tuning tasks. Their hyperparameters were chosen with the exact sum, and no codec retunes them."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import inspect

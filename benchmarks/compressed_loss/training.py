@@ -1,7 +1,5 @@
 """Fine-tune a task as two machines would. One process computes both gradients, and sums them with paceline's codecs."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 `python -m benchmarks.faults SEED...` repeats single trials, and keeps the folders of those that fail.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import multiprocessing
 import shutil

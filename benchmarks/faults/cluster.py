@@ -4,8 +4,6 @@ Importing PyTorch would cost more than a whole trial. Wherever paceline would st
 has imported it is forked instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Check the weights of a finished run. Each oracle raises AssertionError, or describes the deviation."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from collections import Counter

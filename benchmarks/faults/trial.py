@@ -1,7 +1,5 @@
 """Draw a trial's backend and faults from its seed, inject the faults, and check the finished run."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

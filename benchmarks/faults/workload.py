@@ -8,8 +8,6 @@ gradient was averaged. That rate is 1 for `uses`, and falls from 1 to 0 for `rat
 on their order and on the optimizer's state. Without a worker, they are plain programs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Run a script in Flower's own environment, whose interpreter the variable FLOWER_PYTHON names."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

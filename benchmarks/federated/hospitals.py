@@ -4,8 +4,6 @@ The variable HEART_DATA names a folder with the `processed.*.data` files of the 
 which Andras Janosi, William Steinbrunn, Matthias Pfisterer and Robert Detrano collected and labelled.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The time that one simulated client takes, against a bare PyTorch loop and against Flower."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """One client's work, shared by paceline, Flower and the bare loop. It imports only PyTorch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Steps on eight machines. Their layers sleep in place of computing, so that all of them can share one host."""
 
-from __future__ import annotations
-
 from benchmarks.pooled.recipes import FULL, LORA, Job, Rows, compare_steps
 
 MACHINES = 8

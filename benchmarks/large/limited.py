@@ -1,7 +1,5 @@
 """Run a command under a hard memory limit, and record its private memory."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Take a model that fits on no machine from loading to export, with a hard memory limit on every process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The sizes of the benchmark's models and batches. This module loads without the optional libraries."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Fine-tune a Llama in one process or on machines. The script reports to files in its folder."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

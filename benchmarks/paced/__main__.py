@@ -3,8 +3,6 @@
 The scenarios whose names end in `mbit` belong to `paced_compressed`, and run paceline with `--codec auto`.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 from pathlib import Path

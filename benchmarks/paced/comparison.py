@@ -1,7 +1,5 @@
 """Run the sides of each scenario alternately, and compare them."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Iterator

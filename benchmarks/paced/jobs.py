@@ -1,7 +1,5 @@
 """The figures of published single-GPU jobs, and the scenarios in which the benchmark replays them."""
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The trained tensors have the job's number, total size and dtype, and are about e
 A layer's inner modules are never called, but whoever walks over the model has to visit them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

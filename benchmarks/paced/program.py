@@ -4,8 +4,6 @@ The machines of a run share one command, so what differs between them is in the 
 speed of this machine's GPU, and STEP_REPORT is the file for its step times.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Run the program once on emulated hosts: in one process, under DDP, or under `paceline run` and `paceline join`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

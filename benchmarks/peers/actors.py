@@ -1,7 +1,5 @@
 """Ray: an actor holds the parameters, a driver pushes gradients to it and gets them back through ray's object store."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os

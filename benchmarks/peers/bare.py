@@ -1,7 +1,5 @@
 """Lower bounds: a bare socket and a single-thread memory copy."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

@@ -1,7 +1,5 @@
 """Base class for baselines whose helper processes run from construction until `close()`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Self
 

@@ -1,7 +1,5 @@
 """Synchronous data parallelism in one process group: `DistributedDataParallel` over gloo on the loopback interface."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import time

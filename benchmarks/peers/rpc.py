@@ -1,7 +1,5 @@
 """`torch.distributed.rpc`: a worker process and a server process over the loopback interface."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

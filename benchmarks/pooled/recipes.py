@@ -1,7 +1,5 @@
 """Usual training recipes, most with small batches and accumulation, on machines that choose how to share them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

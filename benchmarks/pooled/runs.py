@@ -1,7 +1,5 @@
 """Start the workload in plain processes, under DDP or on pooled machines, and let it take a given number of steps."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

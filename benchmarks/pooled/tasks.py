@@ -1,7 +1,5 @@
 """The arguments of the script in `workload`, and the models and data that they name."""
 
-from __future__ import annotations
-
 import argparse
 import inspect
 import random

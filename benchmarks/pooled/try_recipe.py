@@ -6,8 +6,6 @@ The side `all` compares the steps as the benchmark does, and `commands` compares
 their rows, with the targets of the unchanged job. Flags of the form --KEY=VALUE go to `paceline serve`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

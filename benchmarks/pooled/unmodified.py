@@ -1,7 +1,5 @@
 """`paceline run -- trl sft` against the same job as an edited script, and against the plain command."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Whole jobs in one process, on two machines with `paceline run` and with DDP, and at the host's limit."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import statistics

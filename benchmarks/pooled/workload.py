@@ -4,8 +4,6 @@
 Under torchrun, a recipe with a trainer uses DDP.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -4,8 +4,6 @@ DistributedDataParallel: three lines differ.
     torchrun --nproc-per-node 2 examples/ddp/after.py
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 2 examples/ddp/before.py
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

@@ -1,7 +1,5 @@
 """Export a run's weights as a safetensors file, or as a folder for Hugging Face's `from_pretrained`."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Some network file systems have no locks. There, the holder keeps touching the file, and a newcomer watches for that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform
@@ -73,7 +71,7 @@ def _acquire(path: Path) -> tuple[int, bool]:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if os.path.samestat(os.fstat(descriptor), path.stat()):  # The previous holder may have removed this file.
                 return descriptor, True
-        except (BlockingIOError, FileNotFoundError):
+        except BlockingIOError, FileNotFoundError:
             pass
         except OSError:
             if not _is_being_touched(path):

@@ -4,8 +4,6 @@ A resume first rolls the folder back to a checkpoint, and only then finds out wh
 earlier contents wait in `BEFORE`, with hard links for weights and checkpoints, until the resume has overtaken them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

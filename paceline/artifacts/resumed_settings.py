@@ -1,7 +1,5 @@
 """Compare the settings of a resumed run with the saved ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 
@@ -100,5 +98,5 @@ def _options(words: Sequence[str]) -> dict[str, list[str]]:
 def _is_larger(now: list[str], saved: list[str]) -> bool:
     try:
         return now[1:] == saved[1:] and float(now[0]) >= float(saved[0])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return False

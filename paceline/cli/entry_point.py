@@ -1,7 +1,5 @@
 """Run one command, and turn its errors into a message and an exit code."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

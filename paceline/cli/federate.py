@@ -1,7 +1,5 @@
 """The commands of `paceline federate`. Each field of `Settings`, `Options` and `Limits` is a flag."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

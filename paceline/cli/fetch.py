@@ -4,8 +4,6 @@ A joined process repeats its command line at a restart and for each device. That
 user is asked only once.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The commands that help to choose a policy: `policies` lists them, and `simulate` compares them."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

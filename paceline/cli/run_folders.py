@@ -1,7 +1,5 @@
 """The commands that read a run folder: `show` and `export`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

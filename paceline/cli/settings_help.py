@@ -1,7 +1,5 @@
 """Build the help text of the job settings from the declaration of `Job`."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

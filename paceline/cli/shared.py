@@ -1,7 +1,5 @@
 """The flags and the console that several commands share."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from cyclopts import Parameter

@@ -1,7 +1,5 @@
 """The command `paceline watch`."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Annotated

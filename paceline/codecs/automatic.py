@@ -3,8 +3,6 @@
 It uses no clock, link or tensor. All members give it the same times, so they all switch at the same step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median

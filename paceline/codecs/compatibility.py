@@ -1,7 +1,5 @@
 """Check the properties of a job's codecs. `config/combinations.py` has the rules that hold for every codec."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.codecs.core import REGISTRY, parse

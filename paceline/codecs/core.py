@@ -1,7 +1,5 @@
 """The `Codec` base class, the codec registry, and the parser for settings such as "topk:1%"."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Error feedback: add each tensor's compression error to its next gradient."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ error of that gradient would then drown the following ones. Each residual theref
 norm of the gradients that it was rounded off. It shrinks if the next gradient is much smaller than that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

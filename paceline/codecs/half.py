@@ -1,7 +1,5 @@
 """The half-precision codec."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 

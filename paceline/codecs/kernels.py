@@ -1,8 +1,6 @@
 """Single-pass C kernels for the codecs, compiled on first use and cached. Without a compiler, the codecs fall back to
 PyTorch operations, which are several times slower."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """The PowerSGD codec: low-rank approximation of gradient matrices."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, ClassVar
 

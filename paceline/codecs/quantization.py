@@ -3,8 +3,6 @@
 They work on any device without waiting for it. A NaN or an infinity decodes as a value that is not finite either.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """The error feedback of a compressed gradient sum, which leaves out what the program has not applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, NamedTuple
 

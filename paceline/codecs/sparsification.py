@@ -1,7 +1,5 @@
 """Sparsification codecs, which send a subset of the elements: top-k, random-k, and top-k with 2-bit values."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal

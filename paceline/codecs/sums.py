@@ -4,8 +4,6 @@ Every member decodes every payload, its own included, and adds the decoded value
 devices, so the members get the same sum although their encoders may round differently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

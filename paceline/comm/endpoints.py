@@ -1,7 +1,5 @@
 """Read and write lists of HOST:PORT, such as `10.0.0.5:7000,[fd00::5]:7000`, which all name one listener."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """Measure a link's round trip and bandwidth by timing echoes of growing size."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

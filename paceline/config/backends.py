@@ -1,7 +1,5 @@
 """Declare the aggregation backends. `paceline.exchange` implements those that `via` selects under their kinds."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, get_args, get_type_hints

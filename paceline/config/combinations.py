@@ -4,8 +4,6 @@ Two features combine unless `EXCLUSIONS` has a cell for them. Every job is check
 Other front ends and commands call `require` themselves. A custom backend states its own rules in `Via.settle`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Count the CPU cores that this process may use."""
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path
@@ -15,5 +13,5 @@ def cores(quota: Path = QUOTA) -> int:
     try:
         limit, _, period = quota.read_text("ascii").partition(" ")
         return min(count, max(1, math.ceil(int(limit) / int(period))))
-    except (OSError, ValueError):  # there is no quota, or it is "max"
+    except OSError, ValueError:  # there is no quota, or it is "max"
         return count

@@ -1,7 +1,5 @@
 """Read and validate the settings `hosts`, `env`, `remote_python` and `remote_folder`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The `parallel` setting: how each worker splits its model over several ranks."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Named algorithms as combinations of job settings, each with its known differences from the paper."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The `servers` setting: how many parameter servers run, and where."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

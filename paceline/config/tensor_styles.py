@@ -1,7 +1,5 @@
 """The styles of a tensor-parallel plan, under the names that Hugging Face uses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ These belong to machines, and change no result. `combinations` refuses the setti
 `runtime/launch/modes.py` those that need workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

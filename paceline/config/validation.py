@@ -1,7 +1,5 @@
 """Reject jobs whose settings are out of range. `combinations` has the features that exclude each other."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

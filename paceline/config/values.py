@@ -1,7 +1,5 @@
 """Convert the value of one setting from how users type it to its declared type and canonical spelling."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -1,7 +1,5 @@
 """Memory of a transformer's activations, by tensor and sequence parallelism, recomputation and pipeline schedule."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

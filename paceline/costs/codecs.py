@@ -1,7 +1,5 @@
 """Gradient compression: compressed sizes and break-even bandwidth."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Literal

@@ -1,7 +1,5 @@
 """Collectives in the latency-bandwidth model: n ranks, latency a, payload S, full-duplex bandwidth B."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Parameter counts, FLOPs and hardware utilisation of transformers."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from paceline.costs.units import Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Share, checked

@@ -1,7 +1,5 @@
 """Cost of gossip averaging, in which each worker sends its whole model to d neighbours."""
 
-from __future__ import annotations
-
 import math
 
 from paceline.costs.transfer import NO_TIME, rate

@@ -1,7 +1,5 @@
 """Host groups (racks, pods or sites) with limited bandwidth between them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

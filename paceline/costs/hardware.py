@@ -5,20 +5,17 @@ Units are in the names: bytes and bytes per second are decimal (1 GB = 1e9 bytes
 measured figures, by the figure's name, as in `{"latency_s": (1e-5, 2e-5), "curve.1000": (1e9, 2e9)}`.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from paceline.costs.groups import Groups
 from paceline.errors import JobError, nearest
 
 Spread = dict[str, tuple[float, float]]
-T = TypeVar("T")
 
 Kind = Literal["shm", "unix", "tcp", "nvlink", "fabric", "pcie", "rdma", "ethernet", "wan"]
 """Link technology. `fabric` is any accelerator interconnect other than NVLink."""
@@ -347,7 +344,7 @@ class Profile:
         return _named("model", name, self.models)
 
 
-def _named(kind: str, name: str, items: Iterable[T]) -> T:
+def _named[T](kind: str, name: str, items: Iterable[T]) -> T:
     known = {getattr(item, "name", ""): item for item in items}
     if name not in known:
         raise JobError(f"the profile has no {kind} {name!r}", nearest(name, list(known)))

@@ -1,7 +1,5 @@
 """Large-batch scaling rules, speed-up laws and loss scaling."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

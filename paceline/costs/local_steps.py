@@ -1,7 +1,5 @@
 """Cost of local SGD, which synchronizes every H steps."""
 
-from __future__ import annotations
-
 import math
 
 from paceline.costs.units import Count, Ratio, Seconds, Share, checked

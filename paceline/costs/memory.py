@@ -1,7 +1,5 @@
 """Memory of the model's states: weights, gradients, master weights and optimizer states, whole or sharded."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Price, energy and emissions of a run."""
 
-from __future__ import annotations
-
 from paceline.costs.units import Count, Joules, Money, Number, Ratio, Seconds, Share, Watts, checked
 from paceline.errors import JobError
 

@@ -1,7 +1,5 @@
 """Pipelines: time, speed-up, utilisation and bubble of a schedule, with equal and with uneven stages."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from paceline.costs.units import Count, Ratio, Seconds, Share, checked

@@ -1,7 +1,5 @@
 """Read and write hardware profiles as TOML, and find the built-in ones."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -10,7 +8,7 @@ import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -18,8 +16,6 @@ from paceline.costs import units
 from paceline.costs.hardware import DTYPES, Profile
 from paceline.errors import JobError, nearest
 from paceline.user_input import canonical, read_toml
-
-T = TypeVar("T")
 
 SHIPPED = Path(__file__).with_name("profiles")
 UNITS = {
@@ -109,7 +105,7 @@ def _plain(value: Any) -> Any:
     return [_plain(item) for item in value] if isinstance(value, tuple) else value
 
 
-def _build(cls: type[T], table: Any, where: str) -> T:
+def _build[T](cls: type[T], table: Any, where: str) -> T:
     """Build one dataclass. `where` is the key prefix for error messages."""
     types: dict[str, Any] = _types(cls)  # type: ignore[arg-type]
     table = _respell(table, where.rstrip("."), types)

@@ -1,7 +1,5 @@
 """Activation checkpointing: memory saved, FLOPs added, and optimal checkpoint placement."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from operator import add

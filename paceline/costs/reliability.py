@@ -1,7 +1,5 @@
 """Failure rates, checkpoint intervals and the time lost to both."""
 
-from __future__ import annotations
-
 import math
 
 from paceline.costs.units import Count, Number, Seconds, Share, checked

@@ -1,7 +1,5 @@
 """The cost of stragglers, from order statistics of worker step times."""
 
-from __future__ import annotations
-
 import math
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Time and traffic of point-to-point transfers and parameter-server steps."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Number, Seconds, checked

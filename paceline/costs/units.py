@@ -16,14 +16,12 @@ paceline.costs.units.UnitError: 1 Gbit/s is a rate in bits, but a size is expect
 Arithmetic returns plain floats. `checked` converts a formula's arguments to their annotated quantities.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math
 import re
 from collections.abc import Callable, Collection
-from typing import Any, ClassVar, Literal, ParamSpec, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, ClassVar, Literal, get_args, get_origin, get_type_hints
 
 from paceline.errors import JobError, nearest
 from paceline.user_input import canonical
@@ -42,8 +40,6 @@ SYNONYMS = {
     "16bit": "int16", "2bit": "int2",
 }  # fmt: skip
 MAX_LIST_ITEMS = 2000
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class UnitError(JobError, TypeError):
@@ -78,7 +74,7 @@ class Quantity(float):
         found = re.fullmatch(r"([-+]?[\d._]+(?:[eE][-+]?\d+)?)(.*)", text.strip(), re.DOTALL)
         try:
             number, spelling = float(found[1]), "".join(found[2].split()).replace("/sec", "/s")  # type: ignore[index]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UnitError(f"{text!r} is not {cls.called}", cls.written()) from None
         if spelling in cls.names:
             return number * cls.names[spelling]
@@ -312,7 +308,7 @@ def choice(name: str, value: object, choices: Collection[str]) -> str:
     return word
 
 
-def checked(function: Callable[P, R]) -> Callable[P, R]:
+def checked[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a formula so that its arguments are parsed and checked according to their annotations.
 
     A wrong or missing unit raises UnitError. Tuples may be comma-separated text. Division by zero and overflow in the

@@ -1,7 +1,5 @@
 """Adapt the all-reduce's automatic codec to DDP, whose buckets are large and whose link does not show its traffic."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

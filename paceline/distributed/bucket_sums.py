@@ -1,7 +1,5 @@
 """Average one of DDP's buckets over a process group, either exactly or with the all-reduce's `CompressedSum`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

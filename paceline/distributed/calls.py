@@ -1,7 +1,5 @@
 """What a rank knows of its process groups, and of each call that is in progress."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterable, Sequence

@@ -8,8 +8,6 @@ Every rank sends something to every other, if only an empty tensor. So each lear
 different call. Terms are added in the order of the ranks, which gives all ranks the same bits.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
@@ -25,7 +23,7 @@ from paceline.model.tensor_bytes import dtype_name, flat
 Received = Mapping[int, Tensor]
 """By rank in the group, in ascending order. A worker that has left an elastic run is missing."""
 
-Phases = Generator[Sequence[Tensor], Received, None]
+Phases = Generator[Sequence[Tensor], Received]
 
 WHOLE_TERM_BYTES = 64 << 10
 """Up to this size, an all-reduce sends whole terms, because a second latency would cost more than the bytes."""

@@ -5,8 +5,6 @@ second handler for "env://". So this replaces the two functions of `distributed_
 Three more expect a backend that is written in C++.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

@@ -2,8 +2,6 @@
 
 # mypy: disable-error-code="override"
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 # mypy: disable-error-code="override, assignment"
 # PyTorch's stubs list overloads that only its C++ class has.
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

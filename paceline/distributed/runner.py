@@ -1,7 +1,5 @@
 """Send the messages of one rank's calls, match those that arrive, and complete the calls in the background."""
 
-from __future__ import annotations
-
 import functools
 import math
 import threading

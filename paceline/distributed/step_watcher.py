@@ -1,7 +1,5 @@
 """Find out whether a DDP program has applied its last average, so that error feedback follows only applied steps."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from dataclasses import dataclass

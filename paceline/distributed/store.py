@@ -2,8 +2,6 @@
 
 # mypy: disable-error-code="override"
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import queue

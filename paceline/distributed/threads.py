@@ -1,7 +1,5 @@
 """The threads in which collectives continue, and in which the callbacks of their futures run."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Add up a rank's traffic, and the time for which its program waits for each other rank."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, defaultdict

@@ -2,8 +2,6 @@
 
 # mypy: disable-error-code="override"
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import threading
@@ -11,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -20,10 +18,8 @@ from torch import Tensor
 from paceline.distributed.collectives import CollectiveError
 from paceline.torch_private import disable_compiler, is_in_backward, queue_callback
 
-Class = TypeVar("Class", bound=type)
 
-
-def never_compiled(cls: Class) -> Class:
+def never_compiled[Class: type](cls: Class) -> Class:
     """Hide from `torch.compile` the methods with which a class replaces PyTorch's C++ ones.
 
     A compiled DDP model calls them through C++, and the compiler would take their frames for a part of the model.

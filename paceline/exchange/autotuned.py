@@ -11,8 +11,6 @@ its weights since the last exchange. Later plans change that interval and the co
 - `OverlappedLocalSGD`, which takes the steps after the switch.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

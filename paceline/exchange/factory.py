@@ -1,7 +1,5 @@
 """Build a worker's exchange from the job's `via`, `every` and `preset` settings."""
 
-from __future__ import annotations
-
 import importlib
 from typing import cast
 

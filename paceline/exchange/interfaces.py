@@ -3,8 +3,6 @@
 All methods run in the worker's main thread. Any that waits can raise the error that ended the run.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 `paceline/_aliases.py` serves the earlier base class, and the helpers whose signatures have changed, from here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path

@@ -5,8 +5,6 @@ It answers with *plans*, which say how often the workers exchange and with which
 workers larger batches, so each report says how large a batch should fit in memory. `autotuned.py` follows the plans.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

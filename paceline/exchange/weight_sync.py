@@ -1,7 +1,5 @@
 """Let the worker protocol's coroutines call a blocking exchange when they rejoin, end an epoch or leave the run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

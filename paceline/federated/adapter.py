@@ -1,7 +1,5 @@
 """Export a federation's weights as a PEFT adapter. A site describes the adapter, so the server needs no peft."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import sys

@@ -1,7 +1,5 @@
 """The rules of `Limits.allow`: which values a site lets the server choose for a setting or a script argument."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -64,7 +62,7 @@ def parse(name: str, rule: Any) -> Range | Choices:
             found = Range(-math.inf if low == "" else float(low), math.inf if high == "" else float(high))
             if found.low <= found.high:
                 return found
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         pass
     raise JobError(f"allow has {name} = {rule!r}", FORMS)
 

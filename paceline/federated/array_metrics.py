@@ -11,8 +11,6 @@ AUC of all rows, so sites send counts, which add up. The tensors that are sent h
 | `bins:PREFIX` | int32 [bins, 3] | class × `BINS` + score bin, negatives, positives |
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Mapping

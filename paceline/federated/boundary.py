@@ -6,8 +6,6 @@ metrics that its script declares, and the class of an error. One client also sen
 has none. Secure aggregation adds public keys and shares of mask secrets.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field

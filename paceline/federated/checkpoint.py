@@ -1,7 +1,5 @@
 """The server's checkpoint: one safetensors file with the tensors of `State`, and its other fields as JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compress model deltas with paceline's codecs. A compressed tensor travels as a flat uint8 tensor."""
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any

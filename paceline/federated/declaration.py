@@ -1,7 +1,5 @@
 """What a site declares about its data, and the digests by which sites verify that they still agree."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

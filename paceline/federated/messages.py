@@ -3,8 +3,6 @@
 Messages hold tensors by reference, so a simulation copies nothing. A receiver must not modify them.
 """
 
-from __future__ import annotations
-
 from math import inf, prod
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Divide a model's tensors into shared, local and frozen ones. Only the shared ones ever leave a site."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

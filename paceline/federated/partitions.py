@@ -1,7 +1,5 @@
 """Split a data set among simulated clients. Each function returns row indices, and uses each row exactly once."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

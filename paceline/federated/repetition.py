@@ -1,7 +1,5 @@
 """Warn of a script that draws the same random numbers, or reads the same rows, in every round."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Hashable
 

@@ -1,7 +1,5 @@
 """The server's run folder: settings, events, the checkpoint and the final weights."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """The settings of a federation. Each is a keyword, a command-line flag and a key of a TOML file."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

@@ -1,7 +1,5 @@
 """Convert between an update's named tensors and one flat float64 vector, on which all aggregation works."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import numpy as np

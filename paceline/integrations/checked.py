@@ -1,7 +1,5 @@
 """Keep the libraries from saving and publishing under `paceline check`, and end the program with its training."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -5,8 +5,6 @@ it to select their rows and seeds. So the guards themselves are replaced. This m
 since `paceline run` uses it as soon as a program has imported one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

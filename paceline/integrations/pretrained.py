@@ -3,8 +3,6 @@
 This is outside `huggingface/`, because `paceline run` applies it while Transformers is still being imported.
 """
 
-from __future__ import annotations
-
 import contextvars
 import functools
 import inspect

@@ -4,8 +4,6 @@ Ray places the workers, restarts failed ones and autoscales. paceline still mana
 on the host that calls `launch`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

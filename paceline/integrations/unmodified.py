@@ -4,8 +4,6 @@ None of these libraries lets a plug-in choose the class that a program gets, so 
 integrations are imported only when a constructor is called, because most processes of a command never train.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

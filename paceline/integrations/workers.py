@@ -1,7 +1,5 @@
 """Find the worker on which a library trains, and check that the library can run its job."""
 
-from __future__ import annotations
-
 import functools
 import os
 

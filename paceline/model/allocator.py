@@ -1,7 +1,5 @@
 """Tune glibc's allocator for speed, or for low memory use when a model is split."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """Batch norm over a batch whose rows are in several processes. They exchange a few sums in each direction."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A tensor whose values are read when they are used, so that a writer can hold a whole state dict and little memory."""
 
-from __future__ import annotations
-
 import mmap
 import weakref
 from collections.abc import Callable, Sequence

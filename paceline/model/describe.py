@@ -1,7 +1,5 @@
 """Validate a model and its optimizers, and build the `ModelSpec` that servers need to update it."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Name an accelerator, so that workers can tell whether they have the same one, and find what it supports."""
 
-from __future__ import annotations
-
 import functools
 import platform
 
@@ -32,6 +30,6 @@ def widest_float(device: torch.device) -> torch.dtype:
     """Return float64 if the device computes in it, and otherwise float32, as for Apple's MPS and some Intel GPUs."""
     try:
         torch.ones(1, dtype=torch.float64, device=device).add_(1)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return torch.float32
     return torch.float64

@@ -4,8 +4,6 @@ An in-place operation raises a tensor's version counter, but a write through `.d
 therefore returns views of one alias, which share a counter. Without the patch, all parameters are hashed in each step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from weakref import WeakValueDictionary, ref

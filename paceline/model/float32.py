@@ -1,7 +1,5 @@
 """Compute float32 in full precision for a while, so that a comparison can be as strict on a GPU as on the CPU."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Measure many gradients with few kernels, and remember which ones a norm has proved finite."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import weakref

@@ -1,8 +1,6 @@
 """Split a model into chunks, the units of transfer and update, and assign them to shards. Every process computes the
 same layout from the spec."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Seed random generators, and compare and restore their states."""
 
-from __future__ import annotations
-
 import functools
 import random
 import threading

@@ -1,7 +1,5 @@
 """Tensors in unlinked temporary files, which the kernel can evict, for processes too small for the whole model."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """The description of a model and its optimizers that workers and servers must agree on."""
 
-from __future__ import annotations
-
 from math import prod
 from typing import Any
 

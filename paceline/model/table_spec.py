@@ -1,7 +1,5 @@
 """Settings for a sparse table's initialization, row optimizer and eviction. This module does not import PyTorch."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 

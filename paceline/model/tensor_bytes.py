@@ -1,7 +1,5 @@
 """Convert between tensors and bytes, without copying where possible."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Content hashes of tensors, which tell processes whether they hold the same weights without sending them."""
 
-from __future__ import annotations
-
 import xxhash
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary

@@ -1,7 +1,5 @@
 """Walk nested containers of tensors: batches, and the arguments and outputs of modules."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping

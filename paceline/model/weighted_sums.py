@@ -1,7 +1,5 @@
 """Weighted sums of gradients and buffers, in a fixed order and at least in float32. Inputs may be overwritten."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

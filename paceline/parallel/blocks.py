@@ -1,7 +1,5 @@
 """Find a model's repeated blocks, which are the unit of sharding, pipeline stages and recomputation."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain, compress, filterfalse

@@ -1,7 +1,5 @@
 """Audit the latest passes before their weights are saved, because the scheduled audits may have ended long before."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import NamedTuple

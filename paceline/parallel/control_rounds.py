@@ -4,8 +4,6 @@ A machine has at most three neighbours, and an operation sends one message each 
 machines are all neighbours of each other. More form a tree around the leader, and pass each other's values on.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Recognize that all machines wait for each other, without a time limit that a long pass could exceed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The first failure among a worker's ranks. Later errors, such as broken collectives, only follow from it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Keep `torch.nn`'s transformer layers off their fused evaluation kernels, which ignore CPU autocast and splits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Build a model in temporary files, whose pages the system can evict, so that it may exceed the host's memory."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

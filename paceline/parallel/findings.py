@@ -4,8 +4,6 @@ A check describes what it has found in a `Finding`, and passes that to `RankMesh
 no outcome, so a check must be exact: a false alarm costs a restart.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 

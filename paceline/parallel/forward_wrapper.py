@@ -1,7 +1,5 @@
 """Replace one module's `forward` without changing its class, its signature or the names of its parameters."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable

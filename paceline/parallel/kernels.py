@@ -4,8 +4,6 @@ A dispatch mode sees only PyTorch's operators. Compiled code therefore runs eage
 sees the allocation of the results, and the launcher's calls of `data_ptr()`. A C++ extension shows only the former.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any, Self

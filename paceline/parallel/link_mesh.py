@@ -21,15 +21,13 @@ blocks only in `wait`, unless it asks to wait for room on a link.
    many messages it has sent and received. If all wait and the counts match, nothing is on its way: that is a deadlock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 import torch
@@ -45,7 +43,6 @@ from paceline.parallel.meetings import POLL_S, MachineMeetings
 from paceline.parallel.mesh import CONTROL_TIMEOUT_S, SAME_CALLS, RankMesh
 from paceline.parallel.program_line import at_line, program_line
 
-Found = TypeVar("Found")
 Bytes = bytes | bytearray | memoryview
 
 CONTROL = "control"
@@ -329,7 +326,7 @@ class LinkMesh(RankMesh):
                 del self._inbox[key]
         return payload
 
-    def wait(self, find: Callable[[], Found | None], is_for_peers: bool = True) -> Found:
+    def wait[Found](self, find: Callable[[], Found | None], is_for_peers: bool = True) -> Found:
         """Block until `find` returns a true value, and return that value.
 
         Args:

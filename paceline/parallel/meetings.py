@@ -6,23 +6,19 @@ All machines then wait for each other, which the mesh notices. The leader resolv
 which the others stay where they are, and answer requests for their weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import sys
 import sysconfig
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
 from paceline.errors import ScriptError
 from paceline.parallel.mesh import Meetings
 from paceline.parallel.script_code import NEVER_ENTERED, package_of
-
-Result = TypeVar("Result")
 
 ARRIVED = "arrived"
 VERDICT = "verdict"
@@ -137,7 +133,7 @@ class MachineMeetings(Meetings):
 
     # Calls ------------------------------------------------------------------------------------------------------------
 
-    def run(self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
+    def run[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
         if self.is_solo or not self.is_active:
             return function()
         place = _place_of(name)
@@ -270,7 +266,7 @@ class MachineMeetings(Meetings):
 
     # After training ---------------------------------------------------------------------------------------------------
 
-    def surviving(self, function: Callable[[], Result]) -> Result:
+    def surviving[Result](self, function: Callable[[], Result]) -> Result:
         if self._can_unwind or self.phase is Phase.TRAINING or not (self.is_active and self._mesh.is_leader):
             return function()
         self._can_unwind = True

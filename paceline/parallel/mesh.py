@@ -3,13 +3,11 @@
 `torch_mesh.py` implements the operations within a host or a cluster, and `link_mesh.py` between joined machines.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -24,7 +22,6 @@ from paceline.parallel.program_line import at_line
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 CONTROL_TIMEOUT_S = 30 * 86_400.0
 """Followers wait for as long as their leader waits for other workers. The runtime detects failed ranks separately."""
@@ -82,7 +79,7 @@ class Meetings:
         """Whether the script may be inside its training loop."""
         return True
 
-    def run(self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
+    def run[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
         """Call `function`, with `is_solo` set unless all ranks do. If it `can_repeat`, `surviving` applies to it."""
         return function()
 
@@ -90,7 +87,7 @@ class Meetings:
         """Let the leader call `function` for all ranks, if it can do so alone. The others get its result as text."""
         return function()
 
-    def surviving(self, function: Callable[[], Result]) -> Result:
+    def surviving[Result](self, function: Callable[[], Result]) -> Result:
         """Call `function`. If it waits for a rank that has failed after training, the leader repeats it alone."""
         return function()
 

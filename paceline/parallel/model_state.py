@@ -1,7 +1,5 @@
 """Take a snapshot of what a forward pass may change in a model, apart from its weights, and return to it."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

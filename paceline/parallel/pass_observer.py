@@ -1,7 +1,5 @@
 """Observe a forward pass: which PyTorch functions it calls, and what each of its means divides by."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, NamedTuple
 

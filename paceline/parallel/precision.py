@@ -1,7 +1,5 @@
 """Mixed precision for an unchanged model: float32 master weights, and autocast around every call into the model."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

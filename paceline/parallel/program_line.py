@@ -1,7 +1,5 @@
 """Name the line at which the user's program is, for the error about machines that have taken different branches."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Follow the layers of bitsandbytes, which keep tensors outside their parameters and change these as they run."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any

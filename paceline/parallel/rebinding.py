@@ -1,7 +1,5 @@
 """Splitting replaces parameter objects. Track their places in the model, and split their optimizer state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Activation checkpointing of a model's blocks: keep a block's inputs, and run it again during backward."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses

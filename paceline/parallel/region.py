@@ -1,7 +1,5 @@
 """Describe which elements of a whole tensor one rank holds."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

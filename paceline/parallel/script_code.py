@@ -1,7 +1,5 @@
 """Tell the script's own code and objects from those of libraries, and find the names that its functions use."""
 
-from __future__ import annotations
-
 import dataclasses
 import dis
 import functools

@@ -1,12 +1,9 @@
 """One rank's shard of a tensor, and collectives that address the whole tensor whatever the split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -22,8 +19,6 @@ from paceline.parallel.link_mesh import LinkMesh
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.region import Region
 from paceline.torch_private import local_shard_of
-
-Result = TypeVar("Result")
 
 CHUNK_BYTES = 4 << 20
 NEW_MODEL = "load model.state_dict() into a new model, and change that one"
@@ -171,7 +166,7 @@ class TensorShard:
         else:
             meetings.run("loading weights", lambda: self._load(plain))
 
-    def maybe_solo(self, name: str, function: Callable[[], Result]) -> Result:
+    def maybe_solo[Result](self, name: str, function: Callable[[], Result]) -> Result:
         """Call a function that reads or writes the whole tensor. A replicated one needs no other rank in any case."""
         return function() if self.is_replicated else self.mesh.meetings.run(name, function)
 

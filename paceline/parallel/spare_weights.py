@@ -1,7 +1,5 @@
 """A rank's copies of weights that another pipeline stage holds, so that equal weights need not cross the network."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

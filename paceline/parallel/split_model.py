@@ -1,7 +1,5 @@
 """Split a model over the ranks of one worker, with any mix of tensor, pipeline and fully sharded parallelism."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence

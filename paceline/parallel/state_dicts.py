@@ -1,7 +1,5 @@
 """Make `state_dict`, `load_state_dict`, `save_pretrained` and `push_to_hub` of a split model mean the whole model."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,11 +1,8 @@
 """Send a split model's tensors to the leader as it writes them, and only those that it writes."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -17,8 +14,6 @@ from paceline.model.deferred import deferred
 from paceline.parallel.mesh import RankMesh
 from paceline.parallel.shards import TensorShard
 from paceline.parallel.spare_weights import SpareWeights
-
-Result = TypeVar("Result")
 
 REQUEST = "saving the model"
 
@@ -57,7 +52,7 @@ class StateStream:
             self._entries[shard] = deferred(shard.shape, shard.dtype, functools.partial(self._read, shard), shard.name)
         return self._entries[shard]
 
-    def serve(self, write: Callable[[], Result]) -> Result | None:
+    def serve[Result](self, write: Callable[[], Result]) -> Result | None:
         """Call `write` on the leader, while the other ranks send the entries that it reads. They return None."""
         self._is_serving = True
         self._remote = [shard for shard in self._entries if not _is_on_leader(shard)]

@@ -1,7 +1,5 @@
 """The mesh of a worker whose ranks share a host or a cluster, over `torch.distributed`."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

@@ -3,8 +3,6 @@
 All code that probes or times a model puts its passes into `undone`, and each single pass into `trial_pass`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import time

@@ -1,7 +1,5 @@
 """Compare many tensors with their copies, without waiting for the device once for each."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter

@@ -5,8 +5,6 @@ layers outside the blocks, so that `model.device` is right. A block that is call
 that call. Splitting ends this with `remove_wrappers`, and a model that is never split keeps it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence

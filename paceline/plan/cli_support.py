@@ -1,7 +1,5 @@
 """Option parsing and output helpers shared by the planning commands."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,12 +1,10 @@
 """Rank plans by a goal: step time, cost, or time to a target loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.plan.estimate.choices import Goal
 from paceline.plan.estimate.cluster import Cluster
@@ -16,7 +14,6 @@ from paceline.plan.estimate.task import Task
 from paceline.plan.pace import Pace, Quality, paces
 from paceline.plan.search import Plan, SearchResult, by_seconds, divisors, search
 
-T = TypeVar("T")
 Filter = Callable[[Plan, Task], bool]
 
 BATCH_FACTORS = (1 / 8, 1 / 4, 1 / 2, 1, 2, 4, 8)
@@ -155,7 +152,9 @@ def _by_quality(task: Task, pinned: Mapping[str, Any], quality: Quality, accepts
     return Ranking(_merged(results, score), score, task, tasks, quality)
 
 
-def sort_with_ties(items: Iterable[T], score: Callable[[T], float], within: float, then: Callable[[T], Any]) -> list[T]:
+def sort_with_ties[T](
+    items: Iterable[T], score: Callable[[T], float], within: float, then: Callable[[T], Any]
+) -> list[T]:
     """Sort by `score`. Items within the fraction `within` of the best remaining one are sorted by `then`.
 
     >>> sort_with_ties([300, 101, 100, 202, 200], float, 0.01, lambda item: -item)

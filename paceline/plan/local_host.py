@@ -1,7 +1,5 @@
 """Rank `paceline train` jobs for this host, using its measured profile."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An adjustable model of how relaxed synchronization trades step time against convergence."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Enumerate parallelism strategies, reject invalid or oversized ones, and rank the rest."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 import math

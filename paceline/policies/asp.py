@@ -1,7 +1,5 @@
 """Asynchronous parallel: workers never wait for each other."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal, get_args
 

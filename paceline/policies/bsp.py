@@ -1,7 +1,5 @@
 """Bulk synchronous parallel: every step waits for every worker."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The `Policy` base class, with its events, actions, state and registry. See `Policy` for how to write one."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Quorum: update after the first k workers, without waiting for stragglers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal, get_args
 

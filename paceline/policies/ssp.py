@@ -1,7 +1,5 @@
 """Stale synchronous parallel: fast workers may run ahead, but not far."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

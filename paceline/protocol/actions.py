@@ -1,7 +1,5 @@
 """The side effects that the coordinator asks its driver to perform."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

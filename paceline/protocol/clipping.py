@@ -1,7 +1,5 @@
 """The arithmetic of clipping by norm, which the coordinator shares with the workers."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

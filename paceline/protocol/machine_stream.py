@@ -4,8 +4,6 @@ The sender keeps every segment until it is acknowledged, and sends them all agai
 only the segment that comes next, so duplicates and stragglers from an old route do no harm.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import cast

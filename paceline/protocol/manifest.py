@@ -1,7 +1,5 @@
 """The manifest that describes a committed checkpoint. Its field names are part of the stored format."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Literal

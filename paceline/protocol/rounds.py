@@ -9,8 +9,6 @@ the worker's `Announce` message, which `Rounds` keeps until the policy has decid
 `complete` when a contribution has fully arrived, and carries out the `Outcome`s that come back.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A server shard's state machine. It tracks which gradient chunks have arrived; the driver holds the bytes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

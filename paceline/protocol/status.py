@@ -3,8 +3,6 @@
 `coordinator/run_status.py` derives it for a run, and `membership/machines.py` for its machines.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The duration and ordering of simulated collectives."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Hashable

@@ -1,7 +1,5 @@
 """The simulated worker for `via = "allreduce"`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from paceline.protocol import messages as m

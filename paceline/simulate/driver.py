@@ -1,7 +1,5 @@
 """The discrete-event loop that carries messages between the coordinator, the shards and simulated workers."""
 
-from __future__ import annotations
-
 import dataclasses
 import heapq
 import itertools

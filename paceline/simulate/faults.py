@@ -1,7 +1,5 @@
 """Faults and membership changes to inject into a simulation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The simulator's entry point and its result."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

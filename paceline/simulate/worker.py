@@ -1,7 +1,5 @@
 """A simulated worker: a training loop without a model, which runs the same protocol coroutines as a real worker."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from dataclasses import dataclass

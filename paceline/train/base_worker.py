@@ -8,7 +8,7 @@ import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -22,9 +22,6 @@ from paceline.train.weight_average import SavedAverage, WeightAverage
 
 if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss
-
-Kept = TypeVar("Kept")
-Frozen = TypeVar("Frozen", bound=nn.Module)
 
 
 class BaseWorker(ABC):
@@ -105,7 +102,7 @@ class BaseWorker(ABC):
             `model, optimizer, loader = worker.prepare(model, optimizer, loader)`
         """
 
-    def prepare_frozen(self, model: Frozen) -> Frozen:
+    def prepare_frozen[Frozen: nn.Module](self, model: Frozen) -> Frozen:
         """Move a model that the loop calls but does not train, such as a teacher, to this worker's device.
 
         It is no part of the run's weights or checkpoints, and keeps its mode and `requires_grad`. With `machines`, all
@@ -200,7 +197,7 @@ class BaseWorker(ABC):
         return
 
     @abstractmethod
-    def keep(self, name: str, thing: Kept) -> Kept:
+    def keep[Kept](self, name: str, thing: Kept) -> Kept:
         """Carry an object's state over a resume, restart or late join. It is restored before the first new batch.
 
         Schedulers, GradScalers and AveragedModels are found without this call.
@@ -491,7 +488,7 @@ def to_number(name: str, value: Any) -> float:
     """Return a number or a one-element tensor as a float. Raises DataError for anything else, including text."""
     try:
         return value.item() + 0.0 if isinstance(value, torch.Tensor) else value.__float__()
-    except (AttributeError, TypeError, RuntimeError):
+    except AttributeError, TypeError, RuntimeError:
         raise DataError(f"{name} is a {type(value).__name__}", "give a number or a one-element tensor") from None
 
 

@@ -1,7 +1,5 @@
 """The objects that a worker's preparation, steps and shutdown share."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Give each worker process its own device within its host."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence

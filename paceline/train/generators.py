@@ -1,7 +1,5 @@
 """Find the private random generators of a loader or dataset, and get and set their states."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator

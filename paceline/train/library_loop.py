@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
@@ -15,8 +15,6 @@ from paceline.train.step import Stepper
 if TYPE_CHECKING:
     from paceline.parallel.turns.black_box import LibraryPass
     from paceline.parallel.turns.evaluation import EvaluationInTurns
-
-Result = TypeVar("Result")
 
 
 class LibraryLoop:
@@ -52,7 +50,7 @@ class LibraryLoop:
         """Whether this process may hold weights that no other has."""
         return False
 
-    def maybe_solo(self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
+    def maybe_solo[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
         """Call a function that uses the model, and that the program may have guarded for its main process.
 
         If it `can_repeat`, it is called again after another machine's failure has interrupted it.

@@ -1,7 +1,5 @@
 """Follow how far a script's loop has come. Only lengths that the script, a library or a loader has stated are used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from paceline.artifacts.events.event_types import Position

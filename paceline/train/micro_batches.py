@@ -1,7 +1,5 @@
 """`Worker.backward`: compute a batch's gradient in micro-batches, which bounds the memory for activations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The work of `Worker.prepare`: validate the script's objects, join training, and wrap them for the loop."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """Get, seed and restore the global random states of PyTorch, NumPy and `random`."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from collections.abc import Mapping

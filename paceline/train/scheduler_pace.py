@@ -3,8 +3,6 @@
 Otherwise a fast worker would run past the end of its schedule, and a straggler would never reach it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping

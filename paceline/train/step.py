@@ -17,8 +17,6 @@ The `context` holds the other parts of the worker. Its `in_flight` knows which b
 learning rate schedulers in line with the epoch, however many of the batches this worker takes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ A layer makes one all-gather through the coordinator in each direction, and the 
 `protocol/coordinator/layer_gathers.py` decides which workers meet in each.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """End a worker's training phase, so that `prepare` can start another. `TrainingPhases` is the coordinator's side."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """`WeightAverage`, the running average of a model's weights that `worker.average_weights()` returns."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

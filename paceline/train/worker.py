@@ -28,7 +28,7 @@ from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import CutShort
 from paceline.train import training_phases
-from paceline.train.base_worker import BaseWorker, Kept
+from paceline.train.base_worker import BaseWorker
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.library_loop import LibraryLoop, RunLoop
@@ -229,7 +229,7 @@ class Worker(BaseWorker):
         self._stepper.expected.steps = int(steps)
         self._context.progress.expect(int(steps))
 
-    def keep(self, name: str, thing: Kept) -> Kept:
+    def keep[Kept](self, name: str, thing: Kept) -> Kept:
         self._context.state.components.keep(name, thing)
         return thing
 

@@ -1,7 +1,5 @@
 """Damaged and incomplete checkpoints never count, failures are reported, and a live run folder is locked."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

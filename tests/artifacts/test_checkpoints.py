@@ -1,7 +1,5 @@
 """Checkpoints load with any shard count, and an interrupted save leaves a valid one."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """CPU steal time is measured, and disturbed measurements are repeated."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reports use bounded memory, however long the run was."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from itertools import pairwise

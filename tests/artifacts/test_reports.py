@@ -1,7 +1,5 @@
 """Event logs, summaries, curves and comparisons, on synthetic run folders."""
 
-from __future__ import annotations
-
 import io
 import json
 import math

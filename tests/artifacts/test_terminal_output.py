@@ -1,7 +1,5 @@
 """Output as a terminal would show it: each line once when it is finished, progress bars while they run."""
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

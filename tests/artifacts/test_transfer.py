@@ -1,7 +1,5 @@
 """A copy survives seeded interruptions in both directions, and the folder's owner orders uploads and commits."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import random

@@ -1,7 +1,5 @@
 """Typed events, the log follower, and the throughput that all displays share."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

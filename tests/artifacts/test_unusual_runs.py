@@ -1,7 +1,5 @@
 """Reports cope with truncated logs, killed processes, non-finite losses and narrow terminals."""
 
-from __future__ import annotations
-
 import io
 import time
 from pathlib import Path

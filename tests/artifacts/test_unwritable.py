@@ -1,7 +1,5 @@
 """Runs whose folder becomes unwritable, emulated by a file size limit."""
 
-from __future__ import annotations
-
 import re
 import resource
 import subprocess

@@ -1,7 +1,5 @@
 """These tests need root for their network namespaces. Only `make cluster` collects them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run commands in a network namespace, so that no launcher or daemon listens on the real network."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Four hosts in network namespaces, with nftables, OpenSSH and Tinyproxy between them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

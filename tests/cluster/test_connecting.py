@@ -1,7 +1,5 @@
 """The setups of docs/guides/connecting.md, with the real commands and tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real Open MPI, with a script that calls `paceline.join()`."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 

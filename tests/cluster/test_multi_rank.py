@@ -1,7 +1,5 @@
 """Workers of several ranks under real torchrun, SLURM, Open MPI and `paceline join`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

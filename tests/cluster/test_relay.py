@@ -1,7 +1,5 @@
 """Runs behind real firewalls that drop packets, with latency between the hosts. Host 0 serves."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

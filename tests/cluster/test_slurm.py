@@ -1,7 +1,5 @@
 """The sbatch example on a real single-node SLURM, which signals every process of a job step."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import tempfile

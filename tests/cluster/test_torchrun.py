@@ -1,7 +1,5 @@
 """Real torchrun: SIGTERM, restarts, and the JobSet and DDP examples."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

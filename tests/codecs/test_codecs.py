@@ -1,7 +1,5 @@
 """Properties of all registered codecs, and of individual ones."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from math import prod

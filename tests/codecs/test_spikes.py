@@ -1,7 +1,5 @@
 """In every kind of run, error feedback leaves out the part of a huge gradient that the script has not applied."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

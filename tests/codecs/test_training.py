@@ -1,7 +1,5 @@
 """End-to-end training with compression."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Collective schedules give correct results in any execution order, at the predicted cost."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Addresses with several endpoints, the choice of a proxy, and what a host tells others about itself."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import select

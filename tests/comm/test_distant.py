@@ -1,7 +1,5 @@
 """Distant links send keep-warm frames after a burst, and deliver their last message although such frames arrive."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

@@ -1,7 +1,5 @@
 """Network emulation without namespaces, and cleanup after a killed launcher."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

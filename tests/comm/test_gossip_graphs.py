@@ -1,7 +1,5 @@
 """Invariants and convergence rates of gossip mixing matrices."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Parsing and validation of the `network` setting."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

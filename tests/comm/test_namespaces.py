@@ -1,7 +1,5 @@
 """Runs over a network: hosts are network namespaces, whose interfaces `tc` shapes."""
 
-from __future__ import annotations
-
 import os
 import queue
 import socket

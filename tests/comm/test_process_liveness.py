@@ -1,7 +1,5 @@
 """Busy processes are detected as alive, and a busy event loop still sends heartbeats."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

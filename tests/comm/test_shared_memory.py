@@ -1,7 +1,5 @@
 """Shared memory segments and the buffer pool."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """TLS links deliver payloads intact, and reject bad peers without disturbing others."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

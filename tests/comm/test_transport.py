@@ -1,7 +1,5 @@
 """Frames, links, the token, and the event loop, against broken and hostile peers."""
 
-from __future__ import annotations
-
 import math
 import os
 import selectors

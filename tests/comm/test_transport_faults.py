@@ -1,7 +1,5 @@
 """Faults of a peer, a handler or the host raise a specific error and leave other links working."""
 
-from __future__ import annotations
-
 import errno
 import os
 import selectors

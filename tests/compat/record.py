@@ -99,7 +99,7 @@ def broken_names(release, extra=None):
             continue
         try:
             new = parameters(pkgutil.resolve_name(path))
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             broken.append(path)
             continue
         positional = [name for name in old if name[0] != "*" and path not in TWO_POSITIONAL_ORDERS]

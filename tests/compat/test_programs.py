@@ -3,8 +3,6 @@
 Those of the libraries are in tests/integrations/test_released_programs.py.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

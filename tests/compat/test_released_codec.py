@@ -1,7 +1,5 @@
 """A codec written from the CONTRIBUTING.md of release 79ad4ec still trains. Keep its imports as they were then."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass

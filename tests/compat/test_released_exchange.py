@@ -1,7 +1,5 @@
 """A custom exchange written for release 79ad4ec still trains: that release's `exchange/shared.py`, unchanged."""
 
-from __future__ import annotations
-
 import functools
 import shutil
 import sys

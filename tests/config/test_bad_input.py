@@ -1,7 +1,5 @@
 """A user's mistakes: one line, the value and a fix, and before any process starts where that is possible."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

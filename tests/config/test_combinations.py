@@ -1,7 +1,5 @@
 """Every combination of what a job may say of its exchanges trains, or is refused with what to do instead."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Presets: each is a valid job, and settings beside it win."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

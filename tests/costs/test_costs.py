@@ -1,7 +1,5 @@
 """Invariants and input errors of the cost formulas and `paceline calc`."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The formulas against published and worked figures (tests/golden)."""
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Iterator

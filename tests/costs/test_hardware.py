@@ -1,7 +1,5 @@
 """Hardware profiles: TOML round trips, validation errors and monotonic link times."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Run the whole deployment example, and inspect the files that it writes. `make deploy` installs what this needs."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

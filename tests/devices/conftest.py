@@ -1,8 +1,6 @@
 """Install the fake device before the first backward pass. Other tests would mistake it for a GPU, so `make test` runs
 this folder separately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

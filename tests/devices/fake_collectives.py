@@ -1,7 +1,5 @@
 """The test device's collectives: Gloo on the device's memory. Like NCCL, they refuse CPU tensors."""
 
-from __future__ import annotations
-
 import functools
 import threading
 import warnings

@@ -10,8 +10,6 @@ Call `install` in a process before its first backward pass, or start processes w
 Unlike on a GPU, autocast changes nothing, and FSDP never frees its gathered parameters.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The test device's memory and kernels: each operation is the CPU's, on CPU memory that is labelled as the device's."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """`torch.fake`, the counterpart of `torch.cuda`: several devices, each with its own name and random generator."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -7,8 +7,6 @@ Kernels run at once, but their dependencies are tracked to expose the races that
 - So does using a tensor that another stream may not have written yet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """Importable train functions for workers on the fake device."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

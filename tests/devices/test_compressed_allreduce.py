@@ -1,7 +1,5 @@
 """A compressed all-reduce encodes on the device without waiting for it, and keeps unlike replicas identical."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

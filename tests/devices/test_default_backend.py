@@ -1,7 +1,5 @@
 """Workers with a device each: what a job without `via` chooses, what its step costs, and how it falls back."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

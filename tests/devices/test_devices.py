@@ -1,7 +1,5 @@
 """Training on the fake device matches the CPU, without stream ordering errors."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from pathlib import Path

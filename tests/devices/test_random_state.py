@@ -1,7 +1,5 @@
 """A device's own generator in loaders and checkpoints, and scripts that make the device PyTorch's default."""
 
-from __future__ import annotations
-
 import ast
 import functools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Launched scripts on a host with two test devices: the examples, and scripts that name no device or the wrong one."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from pathlib import Path

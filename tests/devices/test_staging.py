@@ -1,7 +1,5 @@
 """The fake device detects ordering errors, and host-device transfers have none."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Queued kernels count as computation, and timing them costs a default step no wait."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

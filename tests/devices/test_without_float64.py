@@ -1,7 +1,5 @@
 """A device that has no float64, like Apple's MPS, trains as one process does."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Usage: python -m tests.distributed.gradient_hook_ranks RANK FOLDER
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

@@ -1,7 +1,5 @@
 """The automatic codec of DDP's hook, on a simulated link whose probe is misleading."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """`compress_gradients` under real DDP and Gloo. Three processes run all cases once, in groups of one, two and three."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """All-reduce equals one process and parameter servers, with bitwise identical replicas, under edits and failures."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -1,7 +1,5 @@
 """A worker's connection to the servers."""
 
-from __future__ import annotations
-
 from paceline.exchange.client.connection import Client
 from paceline.exchange.client.interrupts import Interrupts
 from paceline.exchange.client.outbox import Outbox

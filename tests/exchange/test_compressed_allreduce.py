@@ -1,7 +1,5 @@
 """A compressed all-reduce keeps replicas identical, feeds its errors back, and compresses only a link that needs it."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Conformance tests that every backend in `paceline.config.backends` must pass."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker that joins late receives the whole state of a custom optimizer."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

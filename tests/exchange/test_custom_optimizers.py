@@ -1,7 +1,5 @@
 """Optimizers from other packages give one process's result, or an error that names a setting that works."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Transport, overlap, server placement and shared memory never change results, and failures leak no resources."""
 
-from __future__ import annotations
-
 import copy
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An edit at a given step count is applied as often as in one process, even if workers step unevenly."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from pathlib import Path

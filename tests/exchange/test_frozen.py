@@ -1,7 +1,5 @@
 """Frozen parameters and constant buffers are sent only where they differ, and are stored once."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Gossip converges to the right average, and survives idle, failed and restarted workers."""
 
-from __future__ import annotations
-
 import functools
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An all-reduce group detects a member that is killed or suspended during a sum, and continues without it."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

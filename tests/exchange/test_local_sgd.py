@@ -1,7 +1,5 @@
 """Local SGD against reference implementations: outer optimizers, fragments and delayed merges."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A script's edits, evaluations and checkpoints keep their meaning under local SGD."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import signal

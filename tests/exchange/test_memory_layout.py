@@ -1,7 +1,5 @@
 """Training equals one process for every memory layout, dtype, optimizer kernel and backend."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

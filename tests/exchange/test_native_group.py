@@ -1,7 +1,5 @@
 """The native all-reduce, run in threads, is exact on all members and aborts when one fails."""
 
-from __future__ import annotations
-
 import gc
 import os
 import threading

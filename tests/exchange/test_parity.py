@@ -1,7 +1,5 @@
 """Synchronous runs equal one process that trains on the combined batch."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`merge = "radial"` averages the directions and norms of updates separately for each tensor."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 `tests.support.scheduled_runs` checks every update, that each example is used once per epoch, and all weights.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Server 0 relays between workers that cannot reach each other. `tests/cluster/test_relay.py` has real firewalls."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Sparse tables in whole runs: equal to the same model in one process, whatever the shards, links and policy."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The leader's access to the whole tensors of a split model."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

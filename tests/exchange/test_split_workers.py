@@ -1,7 +1,5 @@
 """Split workers train, exchange and resume like one process."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

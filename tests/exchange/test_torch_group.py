@@ -1,7 +1,5 @@
 """Sums over torch.distributed: right, the same on all members, and ended when a member is gone or silent."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The check before round 1, and the comparison that later tasks make at a site."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 

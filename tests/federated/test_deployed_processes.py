@@ -1,7 +1,5 @@
 """A server and three sites as real processes, started and stopped as their operators would."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Keys, membership, heartbeats and invalid input, against a server on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

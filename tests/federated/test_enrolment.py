@@ -1,7 +1,5 @@
 """Enrolments, site files, pauses and the server's arguments, with a server and sites in this process."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Sites and simulations on a host with GPUs: forks stay usable, processes take different GPUs, and models are freed."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

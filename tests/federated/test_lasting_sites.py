@@ -1,7 +1,5 @@
 """Sites that outlive a study, and the check before round 1, on real processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Evaluations, the best model, early stopping, and the folders in which a site keeps its studies."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """A site's privacy ledger follows its name from folder to folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

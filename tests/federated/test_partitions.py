@@ -1,7 +1,5 @@
 """Partitions use each row once, and reject impossible requests at once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

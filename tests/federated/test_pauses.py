@@ -1,7 +1,5 @@
 """Rounds that cannot count, what they cost, and what sites are told."""
 
-from __future__ import annotations
-
 import functools
 import math
 import shutil

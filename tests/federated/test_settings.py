@@ -1,7 +1,5 @@
 """Spellings, files and invalid values of a federation's settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from paceline.errors import JobError

@@ -1,7 +1,5 @@
 """The simulation driver, its processes and its report."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import json

@@ -1,7 +1,5 @@
 """Federated statistics against NumPy on the pooled rows."""
 
-from __future__ import annotations
-
 import functools
 import shutil
 from pathlib import Path

@@ -3,13 +3,11 @@
 Messages follow from their msgspec types, so a new message or field needs no change here.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import struct
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -18,8 +16,6 @@ from torch import Tensor
 
 from paceline.model.layout import ITEMSIZES
 from paceline.model.tensor_bytes import as_bytes, dtype_of, from_bytes
-
-Option = TypeVar("Option")
 
 INPUT_BYTES = 160
 """Enough for the decisions of any check."""
@@ -50,7 +46,7 @@ class Choices:
     def below(self, limit: int) -> int:
         return int.from_bytes(self.take(1 if limit <= 256 else 3)) % limit
 
-    def pick(self, options: Sequence[Option]) -> Option:
+    def pick[Option](self, options: Sequence[Option]) -> Option:
         return options[self.below(len(options))]
 
     def one_in(self, count: int) -> bool:

@@ -1,7 +1,5 @@
 """Checks of the code that reads a site's bytes: handshakes, frames, messages and codecs."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

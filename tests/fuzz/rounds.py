@@ -1,7 +1,5 @@
 """The check of the `Server`: real sites run a short study, and some of their answers are changed on the way."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 The corpus and the findings stay in `build/fuzz/`. The first byte of an input selects a check, which takes the rest.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

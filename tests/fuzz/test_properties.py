@@ -1,7 +1,5 @@
 """The fuzz target's checks on a seeded sample of inputs. `make fuzz` searches for much longer."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Messages with which fuzzing has broken the server."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

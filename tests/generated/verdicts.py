@@ -34,7 +34,7 @@ def judge(machines, program, way):
         reports = machines.run(program, way)
     except Hang as hang:
         return Verdict(HUNG, str(hang))
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return Verdict(WRONG, "a process has died")
     return verdict_of(reports, in_one_process(program))
 

@@ -3,8 +3,6 @@
 Without a worker, each script is the plain one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

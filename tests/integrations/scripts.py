@@ -1,7 +1,5 @@
 """Training scripts for each library. Without a worker, each is the plain script with the global batch of two."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """accelerate's own distributed test functions, run from the installed package on two workers."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """Libraries that accumulate gradients on two machines: neither machine waits for the other's loss to log it."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`paceline check` accepts correct Trainer, accelerate and Lightning scripts, and keeps their checkpoints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

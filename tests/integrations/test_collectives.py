@@ -1,7 +1,5 @@
 """The libraries' collectives cover all workers, and an evaluation gives one process's results."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The flags and the config file of `accelerate launch` keep their meaning or are refused by name."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import socket

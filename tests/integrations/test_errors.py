@@ -1,7 +1,5 @@
 """Scripts and settings that the integrations cannot train correctly raise an error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`paceline export` after a plain loop over a Hugging Face model."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

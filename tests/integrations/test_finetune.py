@@ -1,7 +1,5 @@
 """Run examples/finetune.py on the pretrained distilgpt2, which is downloaded (350 MB) unless it is cached."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """Importing an integration checks its library, and `paceline/libraries.py` lists all that the integrations override."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import pkgutil

@@ -1,7 +1,5 @@
 """A run resumes from a library's own files without a shared disk, and from either kind on other workers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Round trips and warnings in loops that decide for themselves when to step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest import mock

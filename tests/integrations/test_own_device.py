@@ -1,7 +1,5 @@
 """Transformers, TRL, accelerate and Lightning stay on the worker's GPU. Models stay on the CPU in these tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

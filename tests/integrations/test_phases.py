@@ -1,7 +1,5 @@
 """A second `train()` or `fit()`, and thawing, give the weights of one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

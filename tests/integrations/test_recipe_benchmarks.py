@@ -1,7 +1,5 @@
 """The script of `python -m benchmarks recipes`, and examples/pooled.py, on a tiny Llama. Nothing timed is asserted."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The usual recipe, QLoRA with real bitsandbytes, gives one process's adapter in every way of using two machines."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """`recompute` and `precision` on Hugging Face models, and under the libraries' own loops."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

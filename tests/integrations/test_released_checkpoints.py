@@ -1,7 +1,5 @@
 """Trainer, accelerate and Lightning runs that a release interrupted within an epoch reach its uninterrupted weights."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The fine-tuning runs on machines that `tests/compat/record_machines.py` recorded still open and resume."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Library scripts that were right under 5ff8729, where every worker evaluated by itself, still give those results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

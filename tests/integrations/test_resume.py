@@ -1,7 +1,5 @@
 """A resumed Trainer, Lightning or accelerate run is bitwise identical to the uninterrupted one."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Hugging Face models under FSDP and its pairs: training, generation, `save_pretrained` and the example."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """Trainer scripts with their own losses and loaders, and TRL's trainers, compared with one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

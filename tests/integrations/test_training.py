@@ -1,7 +1,5 @@
 """Each library on two workers, compared with the plain library in one process."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """TRL logs the metrics of one process, although the workers exchange them only when they are logged."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What `paceline watch` shows of a library's loop: its own position, its learning rate and its logs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

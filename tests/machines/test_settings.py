@@ -3,8 +3,6 @@
 A new key fails `test_every_key_is_classified` until one of the tables below has it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib

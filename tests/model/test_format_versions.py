@@ -1,7 +1,5 @@
 """Weights and table files carry a format version. Files without one still load, and newer ones raise."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

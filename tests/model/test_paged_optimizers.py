@@ -1,7 +1,5 @@
 """A paged optimizer gets paged state back. bitsandbytes pages only on a GPU, so a stand-in keeps its interface."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

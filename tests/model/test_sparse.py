@@ -1,7 +1,5 @@
 """Sparse tables: the row index, optimizers, initialization, merging and eviction."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

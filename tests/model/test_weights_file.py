@@ -1,7 +1,5 @@
 """Saved weights load back into their model, including tied, wrapped and non-tensor state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`log_with` with the real clients, which write local files and send nothing."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

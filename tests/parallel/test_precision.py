@@ -1,7 +1,5 @@
 """Autocast covers every way to call a model, and weights that train are float32."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Recomputed blocks give the gradients, buffers and random numbers of plain ones, and keep fewer activations."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

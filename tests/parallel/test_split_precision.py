@@ -1,7 +1,5 @@
 """Mixed precision and recomputation on split workers, against one process with autocast and a GradScaler."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

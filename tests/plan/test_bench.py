@@ -1,7 +1,5 @@
 """`paceline bench` on this host: a valid profile, a peer with a token, clear errors, and nothing left over."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The planner's time and memory of a compressed gradient sum, and its advice to use `--codec auto`."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -4,8 +4,6 @@ without it, from the devices' figures alone.
 
 The tolerances are regression bounds: they sit just above the measured errors, partly on fitted rows."""
 
-from __future__ import annotations
-
 import csv
 import math
 import statistics

@@ -1,7 +1,5 @@
 """The first choice of `plan --out` is a job that `train` accepts, with the planned devices and global batch."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

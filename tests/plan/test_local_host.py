@@ -1,7 +1,5 @@
 """Planning jobs for the local host from its measured profile."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

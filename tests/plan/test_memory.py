@@ -1,7 +1,5 @@
 """Memory estimates for schedules, experts and attention variants, and their plots."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Invariants and CLI output of plans for heterogeneous clusters."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from dataclasses import replace

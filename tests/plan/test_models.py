@@ -1,7 +1,5 @@
 """Model descriptions compared with published sizes and torch's counters, and their input errors."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

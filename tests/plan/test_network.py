@@ -1,7 +1,5 @@
 """Communication estimates: bandwidth curves, host groups, sharded vocabularies, experts and server cost."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

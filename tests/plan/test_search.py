@@ -1,7 +1,5 @@
 """Invariants, input errors and CLI output of the strategy search."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Uneven pipeline stages: optimality against exhaustive search, and per-stage memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import accumulate, combinations, pairwise, product

@@ -1,7 +1,5 @@
 """Invariants of every policy. A new policy is tested as soon as it is registered."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The policy worked through in CONTRIBUTING.md is real: it registers, parses, simulates."""
 
-from __future__ import annotations
-
 import sys
 import types
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The quorum's grace period, on real servers with real timers."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Each policy's rules, by example and under random schedules."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Slot assignment for external workers, and runs that they join and leave."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

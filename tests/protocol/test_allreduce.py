@@ -1,7 +1,5 @@
 """All-reduce updates are applied by all workers or by none, despite failures and joins."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A job without `via` uses all-reduce only if every worker has its own accelerator, and the job allows it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

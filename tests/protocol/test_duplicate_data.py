@@ -1,7 +1,5 @@
 """Duplicate data is detected from the first steps, in any arrival order."""
 
-from __future__ import annotations
-
 import pytest
 
 from paceline.protocol import messages as m

@@ -1,7 +1,5 @@
 """An invalid message closes its sender's link and leaves the run intact."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections import Counter

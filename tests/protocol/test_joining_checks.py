@@ -1,7 +1,5 @@
 """The coordinator compares workers as they register, and does not start a served run without a failed one."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers that join a run which others have begun."""
 
-from __future__ import annotations
-
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.policies import Quorum
 from paceline.protocol import messages as m

@@ -1,7 +1,5 @@
 """The leader of `machines` reports its steps to a real coordinator, and reads the receipts only when it must."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Membership leases and the batch dispatcher."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 

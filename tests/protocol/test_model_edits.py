@@ -1,7 +1,5 @@
 """Detecting, deduplicating and merging the edits that scripts make between steps."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Coordinator, shards and workers together, under any schedule of deliveries, deaths, sleeps, joins and repeats."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

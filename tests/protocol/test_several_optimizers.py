@@ -1,7 +1,5 @@
 """Several optimizers: each has rounds of its own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec

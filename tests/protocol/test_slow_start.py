@@ -1,7 +1,5 @@
 """A run waits for workers that send heartbeats while they load their data, and not for those that never connect."""
 
-from __future__ import annotations
-
 import pytest
 
 from paceline.policies import BSP

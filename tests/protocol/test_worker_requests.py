@@ -1,7 +1,5 @@
 """Batch prefetching from a remote coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.protocol import messages as m

@@ -1,7 +1,5 @@
 """Runs on a Ray cluster of several nodes, which are processes of this host. Only `make ray` collects these."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Freed memory stays with the process, unless the environment says otherwise."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`paceline check` finds planted faults at the right step, and accepts correct scripts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`paceline.compare()` and its single-worker baseline."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Grid expansion, and aggregation over seeds."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

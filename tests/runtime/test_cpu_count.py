@@ -1,7 +1,5 @@
 """Counting the available cores and dividing them among workers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """torchrun's flags keep their meaning or are refused by name, and they are reconciled with paceline's flags."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

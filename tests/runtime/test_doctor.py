@@ -1,7 +1,5 @@
 """`paceline doctor` against a served run and faults on loopback. `tests/cluster` has those that need a network."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

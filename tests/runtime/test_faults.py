@@ -1,7 +1,5 @@
 """When real processes crash or hang, the run continues or raises a clear error, and no process is leaked."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -34,7 +32,7 @@ def pids(folder: Path) -> list[int]:
 def is_alive(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -1,7 +1,5 @@
 """Forked processes behave like spawned ones."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Pythons that lack optional system calls, and the libraries that a child interpreter imports."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Ctrl-C interrupts each worker's script as it would in one process, and the weights are saved."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Separately started workers join a served run."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Parsing the environment variables of torchrun, SLURM, Kubernetes and MPI."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """Busy processes do not time out, and suspended workers rejoin."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

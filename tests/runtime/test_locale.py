@@ -1,7 +1,5 @@
 """Non-ASCII text works in the C locale, as found in containers and batch systems."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Diagnostics reach stderr exactly once, however the script configures logging."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Workers of several ranks under `launch` and `join`: output, failures and signals."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import signal

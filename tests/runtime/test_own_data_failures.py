@@ -1,7 +1,5 @@
 """A failed worker's own rows are trained by its replacement, or the run says that they were not."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Each worker process gets its own GPU within its host, without starting one that the script does not use."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from types import SimpleNamespace

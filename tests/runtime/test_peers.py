@@ -1,7 +1,5 @@
 """A live server rejects unknown and duplicate peers, and keeps running."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

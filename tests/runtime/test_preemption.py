@@ -1,7 +1,5 @@
 """SIGTERM to single processes of a run, and the folders of requeued jobs. tests/cluster has the real launchers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Joined workers survive dropped links and restarted servers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Every backend saves and resumes with workers that cannot see the run folder."""
 
-from __future__ import annotations
-
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

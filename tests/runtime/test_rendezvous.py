@@ -1,7 +1,5 @@
 """Ranks find their run without a TCPStore."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A resumed run keeps its saved arguments and settings, or stops with those that differ."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Workers see a script's globals, arguments and imports as a single process would."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

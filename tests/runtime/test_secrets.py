@@ -1,7 +1,5 @@
 """The run's token and its servers' private keys are in memory, and nowhere else."""
 
-from __future__ import annotations
-
 import base64
 import os
 from pathlib import Path

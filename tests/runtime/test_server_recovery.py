@@ -1,7 +1,5 @@
 """After a server is killed, the run restarts from its last checkpoint and reaches the same weights."""
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

@@ -1,7 +1,5 @@
 """A socket folder is cleaned up only after its launcher has died."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

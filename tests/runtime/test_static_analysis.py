@@ -1,7 +1,5 @@
 """Static analysis of a script's train function, imports and globals."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A restart that cannot continue from its checkpoint begins from the start. A resume stops with the cause instead."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

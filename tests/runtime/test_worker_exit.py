@@ -1,7 +1,5 @@
 """The weights are saved whether a train function returns, exits or raises."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Play a range of seeds and list the failures, or show every message of one seed."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

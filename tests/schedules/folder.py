@@ -1,7 +1,5 @@
 """A run folder in memory. In place of tensors, its files record which examples were trained on."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

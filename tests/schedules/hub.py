@@ -1,7 +1,5 @@
 """Server 0 of a run whose machines form the only worker. It drives the real hub, as `MachineHub` does."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """What travels between a machine and server 0 on a link that may drop: a stream, and in it the leader's tunnel."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

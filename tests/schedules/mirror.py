@@ -1,7 +1,5 @@
 """The thread of a joined worker that copies each checkpoint that it is offered."""
 
-from __future__ import annotations
-
 from paceline.protocol.actions import OfferCheckpoint
 from paceline.protocol.completion import events
 from tests.schedules.processes import Link, Process

@@ -1,7 +1,5 @@
 """Virtual time, and the processes and links that live in it."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Draw a job, the speeds of its hardware, and its faults from a seed."""
 
-from __future__ import annotations
-
 import functools
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Play a scenario as its user would: start the run, join workers, suffer the faults, and resume until it finishes."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import random

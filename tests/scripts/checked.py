@@ -1,7 +1,5 @@
 """A small training loop for `paceline check`. `args.traits` adds features and planted faults to it."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A site with marked records, and a command line that records every frame that it decrypts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Exit on import, at most as often as the file `ends` in the working directory allows."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Gradient descent in which each step sees all the data, so every synchronous backend has the result of one process."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Join a run and train like `trains.fit`. With the argument `fails`, raise first; with `lingers`, leave slowly."""
 
-from __future__ import annotations
-
 import sys
 import time
 

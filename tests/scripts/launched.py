@@ -1,7 +1,5 @@
 """A typical script for external launchers: `launched.py RUNS`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

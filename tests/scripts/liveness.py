@@ -1,7 +1,5 @@
 """Train functions whose workers are busy, suspended, interrupted or exit early."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Train one weight for each example, so that the final weights show how often each example was applied."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

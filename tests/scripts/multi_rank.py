@@ -1,7 +1,5 @@
 """A loop for multi-rank workers, in which one rank can fail once: `multi_rank.py [INVITATION_FILE]`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A run that pauses once, in the middle of an epoch, until SIGTERM arrives: `preempted.py [join]`."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

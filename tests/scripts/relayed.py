@@ -1,7 +1,5 @@
 """A script whose result depends only on the job, for runs behind firewalls."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

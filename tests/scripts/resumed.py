@@ -1,7 +1,5 @@
 """Train functions for tests of checkpointing and resuming."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A federated script that uses every global random generator, a buffer and durable state."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One float64 loop that runs on any workers and in a plain process, for the tests of a split worker's exchanges."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """A process that repeats an all-reduce until its group fails."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """Train functions that tests start in processes of their own."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

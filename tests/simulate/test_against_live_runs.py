@@ -3,8 +3,6 @@
 What a schedule fixes is the order in which the coordinator hears the workers. A live run hears them in the simulation's
 order, however fast each of them is."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict, deque
 from pathlib import Path

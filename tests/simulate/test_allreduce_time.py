@@ -1,7 +1,5 @@
 """The ordering of simulated collectives."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from functools import partial

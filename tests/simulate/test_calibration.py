@@ -1,7 +1,5 @@
 """A run with a hardware profile records its predicted and measured step times."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Predictions of live runs: relations that hold whatever the host, and bytes against those of real runs."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Simulated runs against closed forms, and against each other."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import random

@@ -1,7 +1,5 @@
 """A real Spark cluster on loopback, with two executors of one core each."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Train on a real Spark cluster, and compare with one process and with MLlib."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

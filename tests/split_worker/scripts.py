@@ -1,7 +1,5 @@
 """A small language model, its training script, and the same training in plain PyTorch."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

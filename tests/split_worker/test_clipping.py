@@ -1,7 +1,5 @@
 """Every way to clip a split model, with optimizers whose parameters lie on different stages."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Every kind of loader gives a split worker the batches of one process."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from pathlib import Path

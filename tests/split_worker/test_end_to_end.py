@@ -1,7 +1,5 @@
 """Launched split workers train, log, evaluate and save what one process would."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

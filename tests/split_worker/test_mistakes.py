@@ -1,7 +1,5 @@
 """A script whose ranks disagree ends with an error that names the cause."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

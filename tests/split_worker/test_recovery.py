@@ -1,7 +1,5 @@
 """A split worker stops, resumes and restarts as a whole."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

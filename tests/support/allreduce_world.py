@@ -3,8 +3,6 @@
 The world continually checks that all workers apply the same updates, and that these match the coordinator's log.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter, deque
 from collections.abc import Callable

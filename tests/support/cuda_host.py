@@ -3,8 +3,6 @@
 No tensor can live on these GPUs. For that, see `tests/devices/`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from types import SimpleNamespace

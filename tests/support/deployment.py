@@ -1,7 +1,5 @@
 """Helpers for tests of a federation on loopback."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

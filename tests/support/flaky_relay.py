@@ -1,7 +1,5 @@
 """A loopback TCP relay that loses chosen messages, and then resets or silences all its connections."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -3,8 +3,6 @@
 A worker's round ends when all its neighbours have started it. Workers block as in `paceline.exchange.gossip`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Run the code blocks of a page from top to bottom. CONTRIBUTING.md describes their marks."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

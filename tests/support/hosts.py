@@ -1,7 +1,5 @@
 """A federation's server and sites as real processes, each in its own folder."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shlex

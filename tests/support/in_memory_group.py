@@ -1,7 +1,5 @@
 """In-memory all-reduce groups, for use with `in_memory_transport`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ Real clients and servers run as threads, but only the one that holds the baton r
 "player") picks each event and advances time, so a seed fixes the schedule. `Network.installed()` applies the patches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

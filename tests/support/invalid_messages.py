@@ -1,7 +1,5 @@
 """Generate well-typed messages with random field values."""
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """The workload of `tests.support.kills`, whose RNG, schedule and momentum must survive a resume."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

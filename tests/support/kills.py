@@ -1,7 +1,5 @@
 """Kill a server during a run, and read which examples and weights the run ended with."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

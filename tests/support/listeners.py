@@ -1,7 +1,5 @@
 """Loopback ports on which no paceline server answers."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Small models, data and reference computations that several tests share."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

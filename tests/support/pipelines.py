@@ -1,7 +1,5 @@
 """Compare a pipelined model with its unsplit copy, on the ranks that `run_ranks` starts."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator

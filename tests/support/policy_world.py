@@ -1,7 +1,5 @@
 """Run a policy alone under random schedules, and check its invariants."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Helpers for tests that start and signal processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -3,8 +3,6 @@
 The test picks which link delivers next and which workers die, sleep or join. The world continually checks invariants.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Run a function on the ranks of one worker, as forks of the test process."""
 
-from __future__ import annotations
-
 import faulthandler
 import importlib
 import math
@@ -16,7 +14,7 @@ import time
 import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection, wait
-from typing import Any, TypeVar
+from typing import Any
 
 import cloudpickle
 import torch
@@ -29,8 +27,6 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.sharing import audit_schedule
 from paceline.parallel.torch_mesh import TorchMesh
 from paceline.runtime.process.setup import die_with_parent, warm_up_optimizers
-
-T = TypeVar("T")
 
 
 class QueueLinks:
@@ -56,7 +52,7 @@ class QueueLinks:
             mesh.deliver(*message)
 
 
-def run_ranks(
+def run_ranks[T](
     parallel: Parallel | dict[str, Any], function: Callable[[RankMesh], T], timeout_s: float = 90, links: bool = False
 ) -> list[T]:
     """Return each rank's `function(mesh)`, which may be a closure and return plain tensors.

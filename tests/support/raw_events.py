@@ -1,7 +1,5 @@
 """Read event logs as plain dicts, so that tests and benchmarks see every field under its stored key."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Run real workers and servers on a random in-memory schedule, and check their weights against a replay."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections import Counter, defaultdict
@@ -174,7 +172,7 @@ class Run:
             failed = None
             try:
                 script.train()
-            except (Stopped, KeyboardInterrupt):
+            except Stopped, KeyboardInterrupt:
                 pass
             except Bug as bug:
                 failed = TrainError(str(bug), "mend it")
@@ -182,7 +180,7 @@ class Run:
             if worker.finish(failed):
                 self.saved = flat(script.model.parameters())
                 client.send(m.WeightsSaved())
-        except (WorkerLost, ServerLost):
+        except WorkerLost, ServerLost:
             if client.protocol.incarnation == 0:  # else it came back when the run was over
                 raise
         finally:

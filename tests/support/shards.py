@@ -1,7 +1,5 @@
 """Shards and replicas in one process, without a transport, for the tests of `paceline.model`."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """OpenSSH's server in a network namespace, and an `ssh` that uses a configuration and keys of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

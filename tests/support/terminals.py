@@ -1,7 +1,5 @@
 """Commands as a user types them, each with its own folder and output."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Run `paceline watch`, read its page, and generate the logs of a long run."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,10 +1,7 @@
 """Split a model over two forked ranks, in each way that joined machines or one host can."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -16,8 +13,6 @@ from paceline.parallel.mesh import RankMesh
 from paceline.parallel.split_model import SplitModel
 from tests.machines import tour
 from tests.support.ranks import run_ranks
-
-T = TypeVar("T")
 
 ON_ONE_HOST = {"pipeline on one host": {"pipeline": 2}, "fsdp": {"fsdp": 2}, "tensor": {"tensor": 2}}
 GIVEN = {"pipeline": {"pipeline": 2}, "shares": {"shares": [2, 1]}, "turns": {"turns": [1, 1]}}
@@ -37,7 +32,7 @@ def _leave() -> None:
     raise _LeftOut
 
 
-def run_way(way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T], timeout_s: float = 600) -> list[T]:
+def run_way[T](way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T], timeout_s: float = 600) -> list[T]:
     """Call `function` on both ranks, with a function that splits a model. An idle machine returns None."""
 
     job = Job(parallel=ON_ONE_HOST[way]) if way in ON_ONE_HOST else Job(machines=2, parallel=GIVEN.get(way, {}))

@@ -1,7 +1,5 @@
 """Planted disagreements are reported within 100 steps, and legitimate differences are not."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

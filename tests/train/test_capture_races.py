@@ -1,7 +1,5 @@
 """The command to save may arrive at any point while the main thread replaces its capture."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Clipping in two calls, over several optimizers and over untrained parameters equals one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

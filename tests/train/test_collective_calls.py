@@ -1,7 +1,5 @@
 """`worker.all_gather`, `worker.synchronize` and `worker.expect_steps`."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Warnings about duplicate data, bypassed loaders and padded targets appear when they should, and only then."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """A prepared model is not averaged by PyTorch too."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Warnings about identical data, unequal slices and unprepared models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Resumed, restarted and late workers take the run's position, schedule, frozen layers and kept state."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """An epoch's order is the sampler's, and computing it has no side effects."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A step's weight counts the batches behind its gradients, for any form of loop."""
 
-from __future__ import annotations
-
 import dataclasses
 import types
 from collections.abc import Callable

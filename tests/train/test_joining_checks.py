@@ -1,7 +1,5 @@
 """What workers tell each other about their data and code, and which differences count."""
 
-from __future__ import annotations
-
 import importlib
 import random
 import sys

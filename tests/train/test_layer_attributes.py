@@ -1,7 +1,5 @@
 """Attributes of layers that the loop has changed survive a resume and a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A loader with its own state resumes through it, and always yields the batches of the uninterrupted run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """Sharded loaders and samplers give the result of one process."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Learning rates for other batch sizes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """`worker.backward` on unsplit workers."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 

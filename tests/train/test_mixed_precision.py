@@ -1,7 +1,5 @@
 """`precision` and `recompute` under a plain loop, against the same job with autocast and a GradScaler by hand."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The patches of PyTorch are undone and documented, and training is correct without them."""
 
-from __future__ import annotations
-
 import copy
 import pkgutil
 import sys

@@ -1,7 +1,5 @@
 """A script that calls `prepare` again, or adds a param group, gets the weights of one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

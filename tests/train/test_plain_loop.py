@@ -1,7 +1,5 @@
 """Changes to the model and optimizer between steps give the result of one process."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Loops that draw all micro-batches of a step before they compute any."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Masks and quantization observers, in cases that the conformance matrix does not cover."""
 
-from __future__ import annotations
-
 import functools
 import re
 import time

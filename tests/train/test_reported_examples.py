@@ -1,7 +1,5 @@
 """A run reports rows of the dataset as its examples, whatever its batches are weighted by."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A run that resumes from a checkpoint equals an uninterrupted run."""
 
-from __future__ import annotations
-
 import functools
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A resumed run rejects other data, and its replay keeps the script's files."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

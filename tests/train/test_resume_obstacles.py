@@ -1,7 +1,5 @@
 """A run warns when it saves a checkpoint exactly if it could not resume from that checkpoint."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 

@@ -1,7 +1,5 @@
 """Resuming restores the loop position and script state, or raises. These tests use one worker thread."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pacing of learning-rate schedulers, and the warning about overlong schedules."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import threading

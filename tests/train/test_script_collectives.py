@@ -1,7 +1,5 @@
 """A script's own collectives in each step meet on all workers, however an epoch's last examples are divided."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

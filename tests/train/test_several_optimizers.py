@@ -1,7 +1,5 @@
 """Several models and optimizers that take turns, in the orders in which scripts call them: equal to one process."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Loops that count steps resume at the saved step, or raise an error that names `worker.steps`."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import os

@@ -1,7 +1,5 @@
 """`SyncBatchNorm` among workers, compared with one process on the global batch."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

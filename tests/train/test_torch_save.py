@@ -1,7 +1,5 @@
 """The patched `torch.save` is atomic, and writes the same bytes as PyTorch."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

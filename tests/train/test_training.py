@@ -1,7 +1,5 @@
 """The Worker API in whole runs: data, accumulation, buffers, evaluation and reproducibility."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checkpoints and progress reports never count the micro-batches of an unfinished step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A script's counters, best scores and generators are restored on resume without explicit calls."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import importlib

@@ -4,8 +4,6 @@ Each process writes its own files, and the manifest comes last. It is written on
 While stage files are still on their machines' disks, the manifest has another name, and the checkpoint is *pending*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

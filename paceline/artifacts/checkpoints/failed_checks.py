@@ -3,8 +3,6 @@
 Server 0 calls `record`, and ends the run. Once no process can save another checkpoint, `remove_suspects` follows.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 import tempfile
@@ -43,7 +41,7 @@ def read_verdicts(run: Path) -> list[Verdict]:
     """Return the verdicts of all failed checks, in order."""
     try:
         return msgspec.json.decode((run / VERDICTS).read_bytes(), type=list[Verdict])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
 
 
@@ -72,7 +70,7 @@ def remove_suspects(run: Path, has_check_failed: bool = False) -> bool:
     """
     try:
         verdict = msgspec.json.decode((run / OPEN_VERDICT).read_bytes(), type=Verdict)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         if has_check_failed:
             _move_later_than(run, right_updates=-1)
         return False

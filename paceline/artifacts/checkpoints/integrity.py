@@ -1,7 +1,5 @@
 """Verify a checkpoint's manifest, files and tensors. The launcher uses this module, so it does not import PyTorch."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import zlib

@@ -1,14 +1,12 @@
 """The one thread of server 0 that commits, completes, prunes and discards checkpoints, and stores uploads."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.artifacts.checkpoints import checkpoint_folder, uploads
 from paceline.errors import SaveError
@@ -26,8 +24,6 @@ logger = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 2.0
 """How long a run that has ended waits for the disk. The launcher kills a server that takes much longer to exit."""
-
-Result = TypeVar("Result")
 
 
 class FolderOwner:
@@ -74,7 +70,7 @@ class FolderOwner:
         if self._thread.is_alive():
             self._thread.join(timeout_s)
 
-    def _submit(self, task: Callable[[], Result], then: Callable[[Result], object] = lambda _: None) -> None:
+    def _submit[Result](self, task: Callable[[], Result], then: Callable[[Result], object] = lambda _: None) -> None:
         self._tasks.put((task, then))
         if self._thread.ident is None:
             self._thread.start()
@@ -85,7 +81,7 @@ class FolderOwner:
         while (queued := self._tasks.get()) is not None:
             self._perform(*queued)
 
-    def _perform(self, task: Callable[[], Result], then: Callable[[Result], object]) -> None:
+    def _perform[Result](self, task: Callable[[], Result], then: Callable[[Result], object]) -> None:
         outcome = Future[Result]()
         try:
             outcome.set_result(task())

@@ -5,8 +5,6 @@ a later attempt continues there, and another file of the same name never does. T
 is right. One side sends requests, and keeps a window of them unanswered, so that latency does not limit its speed.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import socket

@@ -1,7 +1,5 @@
 """Store what remote workers and machines upload into the run folder. `FolderOwner` makes all the calls."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

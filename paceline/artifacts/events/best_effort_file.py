@@ -1,7 +1,5 @@
 """Log files whose write errors, such as a full disk, cause a warning and never stop training."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Measure CPU steal time, which explains large differences between runs on a virtual machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 STAT = Path("/proc/stat")
@@ -26,7 +24,7 @@ class StealCounter:
         try:
             first = self._stat.read_text("ascii").partition("\n")[0].split()
             user, nice, system, _idle, _waiting, irq, soft, stolen = map(int, first[1:9])
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0, 0
         return stolen, user + nice + system + irq + soft + stolen
 

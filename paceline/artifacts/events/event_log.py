@@ -1,7 +1,5 @@
 """Write the JSON-lines event log of each process. `reader.py` reads it."""
 
-from __future__ import annotations
-
 import sys
 import time
 import traceback

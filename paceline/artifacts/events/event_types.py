@@ -4,8 +4,6 @@ A class's name in snake case is its `kind` in the log, and it declares only the 
 default, so that the logs of all releases decode. docs/reference/file-formats.md#events describes the format.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator
@@ -589,7 +587,7 @@ def decode(path: Path, lines: Iterable[bytes]) -> Iterator[TypedEvent]:
             event = decode_line(line)
             if isinstance(event, Outcome):
                 event.fields = msgspec.json.decode(line)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
                 yield _UNKNOWN.decode(line)
         else:

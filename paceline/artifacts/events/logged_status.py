@@ -1,7 +1,5 @@
 """Read the status that displays lead with from the events of the launcher and server 0."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import cast
 

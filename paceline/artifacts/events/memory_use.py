@@ -40,7 +40,7 @@ class MemorySampler:
                 "total_bytes": psutil.virtual_memory().total,
                 "devices": [found for device in devices if (found := _of_device(device))],
             }
-        except (OSError, psutil.Error):  # A sandbox may hide /proc.
+        except OSError, psutil.Error:  # A sandbox may hide /proc.
             return None
 
 

@@ -1,7 +1,5 @@
 """Measure the peak resident memory of this process."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from pathlib import Path

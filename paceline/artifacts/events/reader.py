@@ -1,24 +1,19 @@
 """Read typed events from a log, at once or while it grows."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 from collections import deque
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from paceline.artifacts.events.event_types import Resume, TypedEvent, decode, kind_of
 
 CHUNK_BYTES = 128 * 1024
 
-E = TypeVar("E", bound=TypedEvent)
-T = TypeVar("T")
 
-
-def replay(path: Path, *types: type[E]) -> Iterator[E]:
+def replay[E: TypedEvent](path: Path, *types: type[E]) -> Iterator[E]:
     """Yield a log's events of these types, with times that exclude the downtime before each resume.
 
     A missing log has no events.
@@ -33,7 +28,7 @@ def replay(path: Path, *types: type[E]) -> Iterator[E]:
                 yield event
 
 
-def last(path: Path, *types: type[E]) -> E | None:
+def last[E: TypedEvent](path: Path, *types: type[E]) -> E | None:
     """Return a log's last event of these types, if it has one."""
     return next(iter(deque(replay(path, *types), 1)), None)
 
@@ -43,7 +38,7 @@ def pattern(*types: type[TypedEvent]) -> re.Pattern[bytes]:
     return re.compile(f'"kind": ?"(?:{"|".join(map(kind_of, types))})"'.encode())
 
 
-def numbered(by_name: Mapping[str, T], role: str) -> dict[int, T]:
+def numbered[T](by_name: Mapping[str, T], role: str) -> dict[int, T]:
     """Select the processes of one role, in the order of their numbers.
 
     >>> numbered({"worker-10": "a", "worker-2": "b", "launcher": "c"}, "worker")

@@ -1,7 +1,5 @@
 """Tell the processes of a restarted run why it has started again."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 
@@ -38,7 +36,7 @@ def read_handover(folder: Path) -> Handover:
     """Return what the previous server 0 has left about the machines. It is empty at a launcher's first start."""
     try:
         return msgspec.json.decode((folder / HANDOVER).read_bytes(), type=Handover)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return Handover()
 
 
@@ -47,7 +45,7 @@ def write_handover(folder: Path, handover: Handover) -> bool:
     try:
         with atomic_write(folder / HANDOVER, False) as temporary:
             temporary.write_bytes(msgspec.json.encode(handover))
-    except (OSError, SaveError):
+    except OSError, SaveError:
         return False
     return True
 

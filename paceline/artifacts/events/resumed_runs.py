@@ -1,7 +1,5 @@
 """Roll the event logs back to the checkpoint that a run resumes from."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

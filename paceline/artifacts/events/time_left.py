@@ -1,7 +1,5 @@
 """Estimate a run's progress and the time left, for the live display and `paceline watch`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterable

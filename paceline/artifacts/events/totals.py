@@ -1,7 +1,5 @@
 """Add up a run's events one at a time, for the summary, the loss curve and the live display."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field

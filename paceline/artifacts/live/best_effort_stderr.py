@@ -1,7 +1,5 @@
 """Keep working when the terminal has closed, or when nothing reads it, as after Ctrl-S or on a silent SSH link."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

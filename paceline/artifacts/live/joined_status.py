@@ -1,7 +1,5 @@
 """Show the status on the terminal of a process that has joined a served run, as one line for each change."""
 
-from __future__ import annotations
-
 import logging
 
 from paceline.protocol.status import Status

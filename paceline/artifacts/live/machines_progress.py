@@ -1,7 +1,5 @@
 """Show a run whose machines form the only worker: who has joined, their choice, and one line of progress."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

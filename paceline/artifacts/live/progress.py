@@ -1,7 +1,5 @@
 """Show a live table of the workers below the processes' output."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Read other processes' output: separate finished lines from progress bars, and drop repeated diagnostics."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter, defaultdict

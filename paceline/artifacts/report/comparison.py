@@ -1,7 +1,5 @@
 """Tabulate the runs of several methods, aggregated over seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Plot each method's loss against time, examples and bytes sent."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """State the conclusion of a comparison in words."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from operator import attrgetter

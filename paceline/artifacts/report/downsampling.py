@@ -1,16 +1,11 @@
 """Downsample a stream in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 MAX_POINTS = 8192
 
 
-class Downsampled(Generic[T]):
+class Downsampled[T]:
     """Keeps the first item, the last, and up to `most` evenly spaced ones. `most` must be even.
 
     >>> list(Downsampled(range(7), most=8)), list(Downsampled(range(100), most=8))

@@ -1,7 +1,5 @@
 """Compute a run's smoothed loss curve from the logs of all workers."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from dataclasses import dataclass, field

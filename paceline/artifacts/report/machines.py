@@ -1,7 +1,5 @@
 """Describe a run whose machines form the only worker: its closing lines, and the reasons for the machines' choice."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the `pipeline` events of a run: when each rank computed during one step, and the size of the bubble."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from paceline.artifacts.events.event_types import Pipeline, StageSpan

@@ -1,7 +1,5 @@
 """The plot of one run, and plotting helpers shared with comparisons."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 from typing import Any

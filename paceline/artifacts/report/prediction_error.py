@@ -1,7 +1,5 @@
 """Compare a run's measured step time, traffic and memory with the prediction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compute `metrics.json` from a run's events: throughput, time breakdown, staleness and data usage."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any
@@ -158,7 +156,7 @@ def load_summary(folder: Path) -> Summary:
     """Read `metrics.json`, or summarise the events if it is missing or damaged."""
     try:
         return msgspec.json.decode((Path(folder) / "metrics.json").read_bytes(), type=Summary)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return summarise(folder)
 
 

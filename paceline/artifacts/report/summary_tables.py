@@ -1,7 +1,5 @@
 """Print a run's summary as terminal tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Adapters for the clients of TensorBoard, MLflow and Weights & Biases. Their own variables configure them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The tracker's process: send new events until the run's status arrives on standard input."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -12,7 +10,6 @@ import tomllib
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -27,8 +24,6 @@ from paceline.log import PREFIX
 
 POLL_S = 1.0
 RETRY_S = 30.0
-
-Result = TypeVar("Result")
 
 
 class Sent(msgspec.Struct):
@@ -88,7 +83,7 @@ class Forwarder:
         with atomic_write(self._file, False) as temporary:
             temporary.write_bytes(msgspec.json.encode(self._sent))
 
-    def _retry(self, call: Callable[[], Result]) -> Result:
+    def _retry[Result](self, call: Callable[[], Result]) -> Result:
         """Repeat a failing call while the run lasts, and once more after its end."""
         while True:
             had_ended = self._ended.is_set()

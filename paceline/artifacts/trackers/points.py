@@ -1,7 +1,5 @@
 """Turn a growing event log into the points of named series."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path

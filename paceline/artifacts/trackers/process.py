@@ -1,7 +1,5 @@
 """Run a tracker's client in a process of its own, so that it can neither block nor crash training."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os
@@ -30,7 +28,7 @@ def tracking(name: str, settings_file: Path) -> Iterator[None]:
     try:
         yield
         status = "ok"
-    except (KeyboardInterrupt, Interrupted, Suspended):
+    except KeyboardInterrupt, Interrupted, Suspended:
         status = "interrupted"
         raise
     finally:

@@ -1,7 +1,5 @@
 """Reduce events to curves of a size that a chart can show, over time and over steps."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Name a run's bottlenecks from its recent steps. docs/reference/monitoring.md#bottlenecks lists the rules."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

@@ -1,12 +1,9 @@
 """Build the snapshot of a federated run from its server's log."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 
 from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import E
 from paceline.artifacts.events.time_left import LoopClock, estimate_run
 from paceline.artifacts.watch.curves import BINS, averaged, binned
 from paceline.artifacts.watch.diagnosis import diagnose_clients
@@ -77,7 +74,7 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
     return run
 
 
-def _thinned(events: list[E]) -> list[E]:
+def _thinned[E: ev.TypedEvent](events: list[E]) -> list[E]:
     return events[:: -(1 + len(events) // (10 * BINS))][::-1]
 
 

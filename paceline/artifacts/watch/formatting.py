@@ -1,7 +1,5 @@
 """The text that the terminal and the page have in common."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

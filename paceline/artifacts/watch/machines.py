@@ -1,7 +1,5 @@
 """Describe where a run's model is: the memory of its processes, and the stages of its pipelines."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Chart what a run has learned: the values given to `worker.log`, and the optimizers' learning rates."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

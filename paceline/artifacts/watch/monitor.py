@@ -1,7 +1,5 @@
 """Take snapshots of a run folder. Nothing here writes to the folder or contacts the run's processes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Build the snapshot of a run with `ddp`. paceline sees only its collectives, and so no steps or metrics."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 

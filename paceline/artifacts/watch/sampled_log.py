@@ -1,7 +1,5 @@
 """Follow one event log with a bounded amount of work per refresh, however long the run is."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter, defaultdict
@@ -10,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import CHUNK_BYTES, E, LogFollower, pattern, whole_lines
+from paceline.artifacts.events.reader import CHUNK_BYTES, LogFollower, pattern, whole_lines
 
 BLOCK_BYTES = 4096
 TAIL_BYTES = 256 * 1024
@@ -76,7 +74,7 @@ class SampledLog:
     def is_scanning(self) -> bool:
         return self._scanner.offset < self._newest.offset
 
-    def history(self, kind: type[E]) -> list[E]:
+    def history[E: ev.TypedEvent](self, kind: type[E]) -> list[E]:
         """Return the events of one type in order: all of them in a short log, and a sample in a long one."""
         blocks, scanned = [*self._blocks.values(), self.tail], list[E]()
         if kind in (ev.Log, ev.Memory):
@@ -93,16 +91,16 @@ class SampledLog:
             self._serial = sorted((e for each in self._decoded.values() for e in each), key=lambda event: event.t)
         return self._serial
 
-    def rare(self, kind: type[E]) -> list[E]:
+    def rare[E: ev.TypedEvent](self, kind: type[E]) -> list[E]:
         """Return the newest events of a rare type. All resumes, federated rounds and evaluations are kept."""
         return self._rare[kind]
 
-    def last(self, *kinds: type[E]) -> E | None:
+    def last[E: ev.TypedEvent](self, *kinds: type[E]) -> E | None:
         """Return the newest known event of these types."""
         found = next((event for event in reversed(self.tail) if isinstance(event, kinds)), None)
         return found or max((e for kind in kinds for e in self.rare(kind)[-1:]), key=lambda e: e.t, default=None)
 
-    def current(self, kind: type[E]) -> E | None:
+    def current[E: ev.TypedEvent](self, kind: type[E]) -> E | None:
         """Return the newest event of this type, if it `is_current`."""
         return found if (found := self.last(kind)) and self.is_current(found) else None
 

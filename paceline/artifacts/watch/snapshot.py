@@ -1,7 +1,5 @@
 """The state of a run at one moment, as the terminal, the page and Prometheus show it."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from paceline.artifacts.events.time_left import Estimate

@@ -1,7 +1,5 @@
 """Show snapshots in the terminal."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

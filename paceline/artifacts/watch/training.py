@@ -1,7 +1,5 @@
 """Build the snapshot of an ordinary or split run from its logs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Serve the page, its data and Prometheus metrics. No request names a file or changes anything."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import socket

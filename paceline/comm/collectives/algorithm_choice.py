@@ -1,7 +1,5 @@
 """Choose an all-reduce algorithm from the payload size and the topology, using `costs.collectives`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Pipelined broadcast along a chain of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.comm.collectives.schedule import Round, Rounds, moves

@@ -1,7 +1,5 @@
 """Track the dependencies between a schedule's transfers, so that they can be pipelined chunk by chunk."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import Literal

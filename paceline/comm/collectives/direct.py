@@ -1,7 +1,5 @@
 """Direct all-to-all reduce-scatter, for ranks that share memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.comm.collectives.schedule import Round, Rounds, moves, split_points

@@ -5,8 +5,6 @@ matrix. If the columns sum to 1, the total over all workers is preserved. If the
 their mean (Lian et al. 2017, arXiv 1705.09056).
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Recursive-halving reduce-scatter for any number of ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.comm.collectives.schedule import Round, Rounds, moves, split_points

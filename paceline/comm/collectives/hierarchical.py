@@ -1,7 +1,5 @@
 """Hierarchical reduce-scatter: reduce locally first, so that only sums cross the links between hosts or racks."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Ring reduce-scatter, in which each rank communicates only with its two neighbours."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.comm.collectives.schedule import Round, Rounds, moves, split_points

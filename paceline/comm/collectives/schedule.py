@@ -9,8 +9,6 @@ Every schedule guarantees the following to its executor:
 - Each sum is computed once, in a fixed order, and then copied. All ranks get bitwise identical results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Arrange ranks in a tree by host and rack, for ring order and hierarchical reduction."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
 

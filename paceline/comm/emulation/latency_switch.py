@@ -1,7 +1,5 @@
 """A user-space Ethernet switch that delays frames. It replaces `tc netem`, which many kernels lack."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """Parse and validate the `network` setting: the bandwidth and latency of each emulated host."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ This needs root and iproute2, and changes nothing outside the namespaces. They a
 process are deleted the next time that any are created.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

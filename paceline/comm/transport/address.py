@@ -4,8 +4,6 @@ The certificate fingerprint is optional. Without it, authentication still reject
 An address to connect to may list several endpoints of one listener: `tls:10.0.0.5:7000,[fd00::5]:7000#fingerprint`.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Turn a listener's address into the one that others are told, and adapt that to the host that connects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.comm.endpoints import WILDCARD_HOSTS, Endpoint, is_loopback

@@ -5,8 +5,6 @@ the server replies with its own. Including the certificate defeats a man in the 
 reflection. All messages have a fixed size.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Reusable receive buffers. Faulting in fresh memory costs more than receiving into it."""
 
-from __future__ import annotations
-
 import weakref
 
 import numpy as np

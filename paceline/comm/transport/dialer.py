@@ -5,8 +5,6 @@ before it proves the token, which excludes a stranger that has one of the addres
 that is set for downloads often cannot reach a server on the local network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

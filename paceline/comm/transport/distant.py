@@ -5,8 +5,6 @@ least 200 ms plus the round trip. Only root can turn that off. A distant link th
 while a step computes. Their acknowledgements also keep Linux from shrinking a window that is merely underused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct
@@ -45,7 +43,7 @@ def is_distant(sock: socket.socket) -> bool:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_ROUND_TRIP_US.size)
         round_trip_us: int = _MIN_ROUND_TRIP_US.unpack(info)[0]
-    except (OSError, struct.error):  # Old kernels and sandboxes report less.
+    except OSError, struct.error:  # Old kernels and sandboxes report less.
         return False
     return round_trip_us != _NOT_MEASURED and round_trip_us >= DISTANT_S * 1e6
 

@@ -1,7 +1,5 @@
 """A process's event loop, which serves links, incoming connections, timers and calls from other threads."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import itertools
@@ -13,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -37,7 +35,6 @@ ACCEPT_PAUSE_S = 0.1
 
 Handler = Callable[[int], None]
 Call = Callable[..., object]
-Result = TypeVar("Result")
 
 
 def raise_unowned(error: Exception, link: Link | None) -> None:
@@ -121,7 +118,7 @@ class EventLoop:
         def accept(_mask: int) -> None:
             try:
                 sock, _ = listener.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return  # the peer has already disconnected
             except OSError:
                 self.unregister(listener)
@@ -193,7 +190,7 @@ class EventLoop:
 
         threading.Thread(target=keep_calling, name="paceline-steady", daemon=True).start()
 
-    def run_blocking(self, work: Callable[..., Result], *args: Any) -> Result:
+    def run_blocking[Result](self, work: Callable[..., Result], *args: Any) -> Result:
         """Release the loop's lock while a handler does slow work. The work must not use any link."""
         self._lock.release()
         try:

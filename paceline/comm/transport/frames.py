@@ -8,8 +8,6 @@ The flag `DISTANT` says that the sender knows of a long round trip, and accepts 
 Such a frame is only a header with that flag. Older releases ignore the flags and set none, so they are never sent one.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable

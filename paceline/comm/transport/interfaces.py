@@ -1,7 +1,5 @@
 """List this host's network interfaces, and the addresses at which other hosts may reach it."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

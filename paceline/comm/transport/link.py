@@ -1,7 +1,5 @@
 """Send and receive frames on one authenticated socket, with priorities and an optional bandwidth limit."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import selectors

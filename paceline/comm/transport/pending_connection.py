@@ -1,21 +1,16 @@
 """Run the TLS and token handshakes of an accepted connection without blocking the event loop."""
 
-from __future__ import annotations
-
 import contextlib
 import selectors
 import socket
 import ssl
 from collections.abc import Callable, Generator
-from typing import TypeVar
 
 from paceline.comm.transport.address import peer_name
 from paceline.comm.transport.auth import ServerHandshake
 from paceline.comm.transport.link import LoopServices
 from paceline.comm.transport.tls import TlsSocket
 from paceline.errors import AuthError
-
-Result = TypeVar("Result")
 
 
 class PendingConnection:
@@ -65,12 +60,12 @@ class PendingConnection:
             what = f"{self._name} aborted the TLS handshake: {error.reason}"
             raise AuthError(what, "TLS 1.3 requires OpenSSL 1.1.1 or later") from None
 
-    def _when_ready(self, call: Callable[[], Result]) -> Generator[None, None, Result]:
+    def _when_ready[Result](self, call: Callable[[], Result]) -> Generator[None, None, Result]:
         """Retry a non-blocking call until enough input has arrived."""
         while True:
             try:
                 return call()
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 yield
 
     def _ready(self, _mask: int = 0) -> None:
@@ -80,7 +75,7 @@ class PendingConnection:
             self._accept()
         except AuthError as error:
             self._refuse(error)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._drop()
 
     def _accept(self) -> None:

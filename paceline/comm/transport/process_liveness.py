@@ -3,8 +3,6 @@
 A busy process can miss heartbeats, because a library that parses or sorts much data may hold the GIL.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import socket

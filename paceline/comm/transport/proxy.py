@@ -1,7 +1,5 @@
 """Open a TCP connection through the HTTP or SOCKS proxy that `HTTPS_PROXY` or `ALL_PROXY` names."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """A blocking request and reply on a socket that is not yet attached to an event loop."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

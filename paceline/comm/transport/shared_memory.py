@@ -4,8 +4,6 @@ The kernel frees such a file with its last user, even after a crash. Its size is
 often small in containers.
 """
 
-from __future__ import annotations
-
 import functools
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Copy bytes in both directions between two sockets, with bounded memory."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import selectors

@@ -1,8 +1,6 @@
 """TLS 1.3 for links between hosts. Each listener creates a self-signed, non-expiring certificate in memory. Clients
 verify it by its fingerprint or through the token handshake (`auth.py`)."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """One end of a connection whose frames travel by other means, so that the connection never drops."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Split a model into fragments that local SGD exchanges at different steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """The `every` setting: the schedule of local steps between exchanges."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

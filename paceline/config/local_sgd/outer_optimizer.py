@@ -1,7 +1,5 @@
 """The `outer` setting: the optimizer that applies the averaged model deltas of local SGD."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

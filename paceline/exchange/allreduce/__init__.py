@@ -4,8 +4,6 @@ Read `worker.py`, which follows the protocol, then `operations.py`, through whic
 `replica_operations.py` implements that interface with the other modules. For a `codec`, start at `compression.py`.
 """
 
-from __future__ import annotations
-
 import torch
 
 from paceline.artifacts.events.time_breakdown import Meter

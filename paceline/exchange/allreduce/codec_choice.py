@@ -1,7 +1,5 @@
 """Follow the link of an all-reduce group: choose the bits of `codec = "adaptive"`, or tell an exact run of it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

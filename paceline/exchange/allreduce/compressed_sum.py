@@ -8,8 +8,6 @@ Gradients are compressed without their weights, which are applied after decoding
 units of a plain gradient, whatever the batch sizes and the number of members are.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

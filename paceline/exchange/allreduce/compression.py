@@ -1,7 +1,5 @@
 """Apply a job's `codec` to an all-reduce: say which codec each step uses, and keep the error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any, cast

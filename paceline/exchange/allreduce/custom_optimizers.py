@@ -1,7 +1,5 @@
 """Keep the replicas of a custom optimizer identical."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 

@@ -1,7 +1,5 @@
 """Copy gradients into buckets, all-reduce them during the backward pass, and clip their average."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

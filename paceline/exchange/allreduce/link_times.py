@@ -1,7 +1,5 @@
 """Time the steps of an all-reduce and its link, and give all members the same measurements."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Keep model buffers, such as batch norm statistics, identical on all members of an all-reduce group."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Iterator, Sequence

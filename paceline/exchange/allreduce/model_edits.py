@@ -1,7 +1,5 @@
 """Detect and reconcile a script's edits to weights, optimizer state and hyperparameters between updates."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence

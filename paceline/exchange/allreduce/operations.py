@@ -1,7 +1,5 @@
 """The interface between the all-reduce protocol and the tensors that it acts on."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

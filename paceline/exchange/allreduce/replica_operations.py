@@ -1,7 +1,5 @@
 """The tensor operations of an all-reduce: sum the gradients over a group, reconcile edits, step and save."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

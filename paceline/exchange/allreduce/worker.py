@@ -4,8 +4,6 @@ An update is applied by all members or by none. Members sum their weighted gradi
 the sum. The coordinator releases them to apply the update only after all have announced.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The worker's side of an all-gather of small values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -10,12 +10,10 @@ register again, and load the latest weights. A training step runs in `try_or_rej
 case. A request that can safely be repeated runs in `retry`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -29,8 +27,6 @@ logger = logging.getLogger(__name__)
 
 MAX_SPANS = 64
 """The most entries of `Client.spans` that one message carries. Older ones are dropped."""
-
-Result = TypeVar("Result")
 
 
 class ArchiveFolder(Protocol):
@@ -82,7 +78,7 @@ class Client(ServerLinks):
         """How long this worker tries to reconnect after its link drops."""
         return 0.0 if self.reconnector is None else self.reconnector.limit_s
 
-    def run(self, coroutine: Coroutine[Result], execute: Callable[[Command], Any] | None = None) -> Result:
+    def run[Result](self, coroutine: Coroutine[Result], execute: Callable[[Command], Any] | None = None) -> Result:
         """Run a protocol coroutine to completion, and return its result.
 
         The coroutine yields commands. Each is carried out here, and its answer or its exception goes back into the
@@ -157,7 +153,7 @@ class Client(ServerLinks):
         self.run(self.protocol.rejoin())  # This does nothing unless `must_rejoin` is set.
         return False
 
-    def retry(self, request: Callable[[], Result]) -> Result:
+    def retry[Result](self, request: Callable[[], Result]) -> Result:
         """Return the result of a repeatable request, making it again after each rejoin."""
         results: list[Result] = []  # `try_or_rejoin` does not pass the result on, and the result may be None.
         while not results:

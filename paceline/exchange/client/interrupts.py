@@ -1,21 +1,18 @@
 """Defer Ctrl-C in a worker, so that KeyboardInterrupt is raised in the user's code and never inside paceline."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline import signals
 
 PACKAGE = __name__.partition(".")[0]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _runs_script: set[CodeType] = set()
 
 
-def runs_script(function: Function) -> Function:
+def runs_script[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark a paceline function that calls the user's code and may therefore be interrupted."""
     _runs_script.add(function.__code__)
     return function

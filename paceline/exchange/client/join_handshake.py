@@ -1,7 +1,5 @@
 """The worker's side of the handshake for joining a run that did not launch it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Send the routine messages of very short steps together, because each frame wakes several threads."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Wait for a run whose link has dropped: exponential back-off, a time limit, and the rejoin handshake."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ Server 0 joins two connections that ask for the same key (see `runtime/server/co
 authenticated socket like any other, so nothing above it depends on the route.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Write a worker's files to the run folder, directly or through server 0 if the folder is on another host."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import secrets

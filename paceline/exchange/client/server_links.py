@@ -5,8 +5,6 @@ with the reply, or with an error if the run aborts, a link closes or the coordin
 itself, such as a suspended laptop, rejoins as its next incarnation. With a `reconnector`, so does one whose link drops.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets
@@ -169,7 +167,7 @@ class ServerLinks:
                 self._connect(self._timeout_s)
             else:
                 self._redial(self.reconnector)
-        except (AddressError, AuthError):
+        except AddressError, AuthError:
             self._fail_rejoin()
             assert self.error is not None
             raise self.error from None

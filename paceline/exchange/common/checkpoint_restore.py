@@ -1,7 +1,5 @@
 """Load a checkpoint into a worker's model and optimizers, for backends in which workers apply the updates."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

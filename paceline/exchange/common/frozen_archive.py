@@ -1,7 +1,5 @@
 """A worker's side of the frozen-weight archive; see `protocol/backends/initial_weights.py`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection
 from pathlib import Path

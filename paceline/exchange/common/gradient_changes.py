@@ -4,8 +4,6 @@ Identity and version counters reveal most changes. Writes through `.data` or Num
 exposed in this way is copied and compared. If no patch reports such access, every gradient is copied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

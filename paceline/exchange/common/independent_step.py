@@ -1,7 +1,5 @@
 """Helpers for backends in which a worker steps by itself and then informs the coordinator."""
 
-from __future__ import annotations
-
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.job import Job

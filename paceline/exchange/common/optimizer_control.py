@@ -1,7 +1,5 @@
 """Clip gradients, step the script's own optimizer on a worker, and checkpoint its state."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

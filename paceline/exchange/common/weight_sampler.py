@@ -1,7 +1,5 @@
 """Hash a process's weights now and then, within a small share of the training time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Asynchronous gossip: after a step, a worker averages its weights with one neighbour's without waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

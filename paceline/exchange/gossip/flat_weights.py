@@ -1,7 +1,5 @@
 """View a model's trained parameters and floating-point buffers as one byte buffer for gossip."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 

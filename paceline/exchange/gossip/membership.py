@@ -1,7 +1,5 @@
 """Rebuild a worker's gossip links when workers fail or join, and average all models at the end."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Compress gossip by sending deltas against reference copies that both ends of a link hold."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

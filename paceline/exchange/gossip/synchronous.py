@@ -1,7 +1,5 @@
 """Synchronous gossip: in each round, a worker waits for its neighbours' weights and averages them with its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence, Set
 from functools import lru_cache
 

@@ -3,8 +3,6 @@
 A script evaluates its own worker's model. The run's final model is the average over all workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import defaultdict

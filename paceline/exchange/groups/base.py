@@ -1,7 +1,5 @@
 """The interface of an all-reduce group."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import torch

@@ -1,7 +1,5 @@
 """All-reduce GPU tensors by staging them in host memory."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Create a worker's all-reduce groups over the transport that suits its device."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

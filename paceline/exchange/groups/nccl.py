@@ -1,7 +1,5 @@
 """NCCL process groups, configured so that a process survives the failure of its peers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Get a new group from the coordinator after the current one has broken."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.errors import AddressError, TimedOut

@@ -3,8 +3,6 @@
 Each chunk goes to one server, which returns the members' sum (see `runtime/server/allreduce_relay.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 import torch

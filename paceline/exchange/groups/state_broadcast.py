@@ -1,7 +1,5 @@
 """Broadcast weights, buffers and optimizer state from one member of a group to the others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """All-gather each member's step metadata, as an all-reduce in which each member fills one row."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ member's store is deferred to the first operation, where it can be aborted.
 PyTorch's traffic on these ports is neither authenticated nor encrypted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

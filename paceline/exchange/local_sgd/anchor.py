@@ -1,7 +1,5 @@
 """Build the anchor for local SGD: a module that holds the weights from the last exchange and has no forward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

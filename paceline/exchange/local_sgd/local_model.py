@@ -1,7 +1,5 @@
 """Compute pseudo-gradients from a worker's local model, and merge new global weights into it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 

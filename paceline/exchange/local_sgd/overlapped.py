@@ -13,8 +13,6 @@ the *anchor*, a copy of the model with the weights of the last exchange. The ser
 calls `synchronise`.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Sequence

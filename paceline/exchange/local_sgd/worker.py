@@ -5,8 +5,6 @@ and runs the outer optimizers, so policies, codecs and checkpoints work unchange
 1602.05629), DiLoCo (arXiv 2311.08105) and, for fragments, Streaming DiLoCo (arXiv 2501.18512).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 `codec = "adaptive"` follows the times of the worker's own exchanges. `codec = "auto"` chooses once, from a probe.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

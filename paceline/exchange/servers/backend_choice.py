@@ -1,7 +1,5 @@
 """A worker's side of choosing between servers and all-reduce, for a job without `via`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

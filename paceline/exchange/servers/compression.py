@@ -1,7 +1,5 @@
 """Apply a codec to the chunks of a model, with error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Push gradients from a GPU to the parameter servers through host memory."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Mapping

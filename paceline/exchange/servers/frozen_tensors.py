@@ -1,7 +1,5 @@
 """A worker's record of frozen parameters and buffers, which are sent only when they have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Average the gradients that count towards a step's clipping norm without belonging to the stepping optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import torch

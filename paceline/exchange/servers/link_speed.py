@@ -1,7 +1,5 @@
 """Measure a worker's link to the servers: with a probe, and from the times of a real exchange."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

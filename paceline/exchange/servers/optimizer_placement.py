@@ -1,7 +1,5 @@
 """Decide whether the servers or the workers run the optimizers of a job with `via = "servers"`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import nn

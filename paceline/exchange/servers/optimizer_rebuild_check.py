@@ -1,7 +1,5 @@
 """Test whether servers can rebuild a custom optimizer, for jobs in which only servers can run it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

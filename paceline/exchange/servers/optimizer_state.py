@@ -1,7 +1,5 @@
 """Let a script read and edit optimizer state that lives on the parameter servers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

@@ -11,8 +11,6 @@ A wait goes through `ServerProtocol`, which rejoins the run if this worker has t
 yields commands. So `wait_for` runs the protocol, which yields `ReceiveWeights` to `execute`, which calls `receive`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

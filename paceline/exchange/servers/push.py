@@ -13,8 +13,6 @@ in place of gradients. `ServerExchange` in `worker.py` owns the `Pusher`, whose 
 A *residual* is the error that compression has left in a chunk. It is added to that chunk's next gradient.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import time

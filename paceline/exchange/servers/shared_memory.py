@@ -1,7 +1,5 @@
 """Pass gradients through shared memory to parameter servers on the same host."""
 
-from __future__ import annotations
-
 import logging
 
 from paceline.comm.transport import Segment, aligned_offsets

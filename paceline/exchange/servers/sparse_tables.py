@@ -1,7 +1,5 @@
 """The worker's side of sparse embedding tables on servers: pull, prefetch and cache rows, and push gradients."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compress weight downloads as deltas against a reference copy that is bitwise identical on all workers."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Mapping, Sequence

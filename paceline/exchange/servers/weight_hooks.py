@@ -10,8 +10,6 @@ A forward pass then waits at these points, and a wait for chunks that are loaded
 3. At the end of the model: for all remaining chunks.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Receive weight chunks from the parameter servers, without copying where possible."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The worker's side of `via = "servers"`: push gradients to the parameter servers, and pull the updated weights."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

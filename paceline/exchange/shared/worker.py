@@ -6,8 +6,6 @@ gradients or small steps (Niu, Recht, Re and Wright 2011, "Hogwild!", arXiv 1106
 A worker on a GPU trains a copy. After each step, it adds its change to the shared model and loads the result.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence

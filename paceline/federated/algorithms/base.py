@@ -1,11 +1,9 @@
 """The `Algorithm` base class with its client and server hooks, and the parser for settings such as "fedprox:0.1"."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -113,10 +111,9 @@ class Algorithm:
 
 
 REGISTRY: dict[str, type[Algorithm]] = {}
-_Class = TypeVar("_Class", bound=type[Algorithm])
 
 
-def register(cls: _Class) -> _Class:
+def register[Class: type[Algorithm]](cls: Class) -> Class:
     """Class decorator that makes an algorithm available under its `kind`."""
     REGISTRY[cls.kind] = cls
     return cls

@@ -1,7 +1,5 @@
 """FedAdam (Reddi et al. 2021)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Federated averaging with server momentum (Hsu et al. 2019)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """FedBuff: buffered asynchronous aggregation (Nguyen et al. 2022)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

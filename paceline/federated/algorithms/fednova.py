@@ -1,7 +1,5 @@
 """FedNova (Wang et al. 2020), with the normalization for plain local SGD."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """FedYogi (Reddi et al. 2021)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Verify a listed script's hashes, and run exactly the bytes that were verified."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

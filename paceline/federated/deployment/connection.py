@@ -1,7 +1,5 @@
 """A site's outbound link to the server. A thread keeps it alive while the site computes."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import socket

@@ -3,8 +3,6 @@
 A study that is started without one is its own enrolment, so its run folder can serve later studies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """`paceline.federated.join()`: run one site until its federation ends."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

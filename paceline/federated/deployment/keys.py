@@ -3,8 +3,6 @@
 Sites are managed only through the enrolment's folder, so no network message can add or revoke one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os
@@ -12,7 +10,7 @@ import re
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -34,8 +32,6 @@ STUDY = "enrolment.json"
 LAST_STUDY = "last_study.json"
 NAME = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,63}\Z"
 REVOKED = "revoked"
-
-_Value = TypeVar("_Value")
 
 
 class Credentials(Struct, frozen=True):
@@ -218,7 +214,7 @@ def read_sites(folder: Path) -> dict[str, str]:
     return read_record(folder / SITES, dict[str, str])
 
 
-def read_record(path: Path, kind: type[_Value]) -> _Value:
+def read_record[Value](path: Path, kind: type[Value]) -> Value:
     """Read a JSON file that the server has written, and that holds no secret. Raises JobError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
@@ -236,7 +232,7 @@ def read_credentials(folder: Path) -> Credentials:
     return read(folder / CREDENTIALS, Credentials, "the server's credentials")
 
 
-def read(path: Path, kind: type[_Value], what: str) -> _Value:
+def read[Value](path: Path, kind: type[Value], what: str) -> Value:
     """Read a private JSON file, which errors call `what`. Raises JobError."""
     try:
         return msgspec.json.decode(read_private(path, what), type=kind)

@@ -3,8 +3,6 @@
 This process never imports a script. It asks the server which study is running, which does not count as a connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Number the sites that share a host. They do not tell the server where they run, so they use file locks."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

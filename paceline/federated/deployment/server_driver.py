@@ -1,7 +1,5 @@
 """Drive a `Server` from sockets: admit sites by their keys, bound their input, and detect dead links."""
 
-from __future__ import annotations
-
 import hmac
 import logging
 import math

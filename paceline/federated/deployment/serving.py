@@ -1,7 +1,5 @@
 """`paceline.federated.serve()`: start or resume a federation's server."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

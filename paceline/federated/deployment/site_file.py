@@ -1,7 +1,5 @@
 """A lasting site's TOML file: its key and data, its limits, and the scripts that a server may select."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

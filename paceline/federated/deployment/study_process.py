@@ -1,7 +1,5 @@
 """The child process in which a lasting site takes part in one study. It reads the site file anew."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os
@@ -65,7 +63,7 @@ def take_part(assignment: Assignment, report: Callable[[Report], object]) -> Rep
                 finish = driver.work()
                 report(Report("saving"))
                 logger.info("model: %s", driver.conclude(finish))
-        except (ServerLost, SessionOver, OtherEnrolment):
+        except ServerLost, SessionOver, OtherEnrolment:
             return Report("lost")
         except AuthError as error:
             return Report("refused", error.what, error.fix)

@@ -4,8 +4,6 @@ The site sends `Join`, and gets `Welcome` or `Refused`. It then answers each `Re
 A site that only asks which study is running gets `Study`, and is not admitted.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -4,8 +4,6 @@ Every bound here holds between two runs that differ in one client's or example's
 Releases with different sampling therefore compose.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
@@ -116,7 +114,7 @@ def _divergences(release: Release) -> np.ndarray:
     relation = relations.REPLACE_ONE if release.population else relations.ADD_OR_REMOVE_ONE
     try:
         found = library().rdp.RdpAccountant(neighboring_relation=relation).compose(_event(release)).rdp
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         what = f"cannot compute ε for noise_multiplier = {release.noise_multiplier}"
         raise JobError(what, "give a value closer to 1") from None
     return np.where(found >= 0, found, np.inf)  # The library would turn a numerical failure into ε = 0.

@@ -1,7 +1,5 @@
 """Compare the steps of DP-SGD with the batches that were drawn, to find what each step has really cost."""
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections import Counter

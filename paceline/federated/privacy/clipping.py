@@ -1,7 +1,5 @@
 """Bound one client's influence on a round's sum."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from paceline.federated.settings import Settings

@@ -1,7 +1,5 @@
 """What a round of client-level privacy costs, given how its cohort is drawn."""
 
-from __future__ import annotations
-
 from paceline import codecs
 from paceline.federated.privacy.accounting import Release
 from paceline.federated.settings import Settings

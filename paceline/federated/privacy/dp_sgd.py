@@ -1,7 +1,5 @@
 """Give a script's Opacus objects secret noise and batches, and count their steps. Importing this imports Opacus."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import Counter

@@ -3,8 +3,6 @@
 Each call takes a new key from the operating system and discards it, so no seed, fork or checkpoint can repeat a draw.
 """
 
-from __future__ import annotations
-
 import secrets
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The ledgers of a site: one pair for each folder that it has had. The server keeps a copy, in case one is lost."""
 
-from __future__ import annotations
-
 from paceline.federated.messages import LedgerRows, Ledgers
 from paceline.federated.privacy.accounting import Ledger
 

@@ -1,7 +1,5 @@
 """Read the server's event log in one pass. Events of single clients are summed, because there can be millions."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The panels of a federation's report."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

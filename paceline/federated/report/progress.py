@@ -1,7 +1,5 @@
 """The lines that a server or a simulation prints while it runs."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

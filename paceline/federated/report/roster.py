@@ -1,7 +1,5 @@
 """Which sites took part in which rounds, and how much of the federation's data stands behind a metric."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """`FederatedRun`, the result of a simulation or of a deployed server."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from functools import cached_property
@@ -81,7 +79,7 @@ class FederatedRun:
         return self._history.roster.sites()
 
     @property
-    def statistics(self) -> dict[str, statistics.Statistics]:
+    def statistics(self) -> dict[str, statistics_file.Statistics]:
         """The pooled results of `worker.statistics` and `worker.class_counts` by name. ε does not cover them."""
         return statistics.read(self.folder)
 

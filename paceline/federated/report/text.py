@@ -1,7 +1,5 @@
 """The text report, and the phrases that it shares with the progress lines and the plots."""
 
-from __future__ import annotations
-
 import math
 import shlex
 import statistics

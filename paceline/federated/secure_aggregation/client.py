@@ -1,7 +1,5 @@
 """The client's side of one secure sum."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Encode weighted updates as 64-bit integers whose sum cannot overflow."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

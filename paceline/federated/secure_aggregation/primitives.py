@@ -1,7 +1,5 @@
 """Key agreement, masks and share encryption from `cryptography`, and Shamir secret sharing from `shamirs`."""
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Mapping, Sequence

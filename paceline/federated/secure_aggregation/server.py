@@ -1,7 +1,5 @@
 """The server's side of one secure sum."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Combine updates and metrics so that the result does not depend on their order of arrival."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable

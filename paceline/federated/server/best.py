@@ -1,7 +1,5 @@
 """Keep the best model by a chosen metric, and count the evaluations since."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

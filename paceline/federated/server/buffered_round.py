@@ -1,7 +1,5 @@
 """The round of FedBuff, which ends when its buffer is full and hands its unfinished clients to the next round."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, cast
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The check before round 1, in which sites dry-run their scripts, and the rounds that pool their statistics."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, cast
 

@@ -1,10 +1,8 @@
 """Compare the sites' descriptions, and format a table of who differs in what. The majority is the reference."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -13,8 +11,6 @@ from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Description, Query
 
 MAX_PER_SITE, MAX_ROWS, MAX_NAMES, MAX_CELL = 5, 30, 3, 300
-
-_Value = TypeVar("_Value")
 
 
 class Difference(NamedTuple):
@@ -32,9 +28,9 @@ def compare(descriptions: Mapping[str, Description], same_script: bool, trained:
     `trained` is the declaration of the initial weights. It replaces the majority in each part that all sites declare.
     """
 
-    def each(
-        part: Callable[[Description], _Value], only_if_known: bool = False
-    ) -> Iterator[tuple[str, _Value, _Value]]:
+    def each[Value](
+        part: Callable[[Description], Value], only_if_known: bool = False
+    ) -> Iterator[tuple[str, Value, Value]]:
         values = {site: part(description) for site, description in descriptions.items()}
         return _outliers({site: value for site, value in values.items() if value or not only_if_known})
 
@@ -81,7 +77,7 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES]) + (f" and {len(names) - MAX_NAMES:,} more" if names[MAX_NAMES:] else "")
 
 
-def _outliers(values: Mapping[str, _Value]) -> Iterator[tuple[str, _Value, _Value]]:
+def _outliers[Value](values: Mapping[str, Value]) -> Iterator[tuple[str, Value, Value]]:
     """Yield each site that lacks the most common value, with its own and that one. In a tie, all sites differ."""
     keys = {site: msgspec.msgpack.encode(value, order="sorted") for site, value in values.items()}
     ranked = Counter(keys[site] for site in sorted(keys)).most_common(2)
@@ -130,5 +126,5 @@ def _adapter(config: str) -> dict[str, str]:
     try:
         table = msgspec.json.decode(config or "{}", type=dict[str, Any])
         return {key: repr(value) for key, value in table.items() if key != LAYOUT}  # It follows from the tensors.
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return {"config": config}

@@ -1,7 +1,5 @@
 """Count how often each site fails to train, so that a run which went on without it says so at its end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

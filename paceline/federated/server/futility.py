@@ -10,8 +10,6 @@ site that gives none is one of these:
 `VoidRounds` in `pauses.py` adds each such attempt to a `Streak`, and decides what follows from its `futility`.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

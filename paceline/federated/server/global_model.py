@@ -1,7 +1,5 @@
 """Initialize the global model, and apply a round's average update to it."""
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The steps of a round that differential privacy replaces: sampling, clipping, averaging and stopping."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

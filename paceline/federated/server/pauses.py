@@ -16,8 +16,6 @@ After an attempt that has used an update, `server.py` calls `VoidRounds.reset`. 
 `VoidRounds.add`, which it may omit if the privacy mechanism ends the run anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The steps before training: the check, the statistics that the script asks for, and the initial model."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

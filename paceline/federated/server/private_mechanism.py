@@ -1,7 +1,5 @@
 """Client-level differential privacy: DP-FedAvg (McMahan et al. 2018), with noise added at the server."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,12 +1,10 @@
 """The exchanges between the server and a cohort: initialization, training and evaluation."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -45,8 +43,6 @@ Outgoing = list[tuple[str, Any]]
 MAX_NOTICES = 20
 _PAYLOAD_FIELDS = frozenset(["weights", "delta", "buffers", "extras", "arrays", "words", "shares"])
 
-_Task = TypeVar("_Task", bound=Task)
-
 
 @dataclass
 class Context:
@@ -81,7 +77,7 @@ class Context:
         """Add a notice to the client's next task."""
         self._notices[client] = (*self._notices.get(client, ()), Notice(text, is_refusal))[-MAX_NOTICES:]
 
-    def task(self, kind: type[_Task], client: str, number: int, **fields: Any) -> _Task:
+    def task[TaskKind: Task](self, kind: type[TaskKind], client: str, number: int, **fields: Any) -> TaskKind:
         """Build a message that carries the current global model."""
         state = self.state
         index, accepted = state.clients[client], state.accepted.get(client, 0)

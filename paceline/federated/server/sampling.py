@@ -1,7 +1,5 @@
 """Draw cohorts. Both functions keep the order of their candidates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

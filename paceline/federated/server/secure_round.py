@@ -1,7 +1,5 @@
 """The phases of a secure sum, and the training round in which the server sees only the sum of the updates."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from typing import Any

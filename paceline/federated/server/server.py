@@ -1,7 +1,5 @@
 """The `Server`: membership, and the sequence of preparation, training and evaluation rounds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any

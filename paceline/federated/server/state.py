@@ -1,7 +1,5 @@
 """The server's durable state, and the interface through which it is stored."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`simulate`: resolve the arguments, open the run folder and start the driver."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
@@ -134,7 +132,7 @@ def simulate(
         stored_partitions.guard(folder, names)
         try:
             _drive(folder, clients)
-        except (KeyboardInterrupt, PacelineError):
+        except KeyboardInterrupt, PacelineError:
             notice(f"any applied rounds are saved: resume {folder.path} to continue")
             raise
     return SimulatedRun(folder.path, clients)

@@ -1,7 +1,5 @@
 """Run simulated clients one after another in this process."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Deliver messages between the server and simulated clients in the order of virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import itertools

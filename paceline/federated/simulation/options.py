@@ -1,7 +1,5 @@
 """The settings that only a simulation has: where clients run, and how slow or unreliable they are."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

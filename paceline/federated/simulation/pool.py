@@ -1,7 +1,5 @@
 """Spread clients over several processes. Messages travel in their wire form, as in a deployment."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import multiprocessing
@@ -75,7 +73,7 @@ def forked(clients: Clients) -> Iterator[Exchange]:
                 pipe.send_bytes(encode_requests(share))
             deadline_s = time.monotonic() + clients.options.process_timeout_s
             return [receive(pipe, deadline_s) for pipe in pipes]
-        except (EOFError, OSError):
+        except EOFError, OSError:
             fix = "if memory ran out, resume the run with fewer processes"
             raise WorkerLost("a simulation process has died", fix) from None
 

@@ -1,7 +1,5 @@
 """Run clients in Ray actors. A client's state travels with its task, so the nodes need no shared file system."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

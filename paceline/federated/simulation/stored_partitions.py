@@ -3,8 +3,6 @@
 `partitions.by_default` redraws the lists that `dirichlet` has returned, but cannot reach a copy, such as `x[rows]`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.artifacts.events import event_types as ev

@@ -1,7 +1,5 @@
 """The script's calls about its data: `declare`, `statistics` and `class_counts`."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 

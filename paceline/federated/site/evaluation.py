@@ -1,7 +1,5 @@
 """Collect the metrics of one call of the train function, and verify that an evaluation measures the global model."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

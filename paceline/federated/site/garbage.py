@@ -3,8 +3,6 @@
 Opacus and Trainer leave them in reference cycles, and Python's collector does not notice that a GPU fills up.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import weakref

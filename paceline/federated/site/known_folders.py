@@ -3,8 +3,6 @@
 A site is identified by its name. Its key does not serve, because every enrolment issues a new one.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import os

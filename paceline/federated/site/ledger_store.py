@@ -1,7 +1,5 @@
 """Read and write a site's privacy ledgers, together with those of its other folders and the server's copy."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

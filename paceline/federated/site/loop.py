@@ -1,7 +1,5 @@
 """Follow the script's loop through its loader and optimizer hooks: end it on time, and count its examples."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """Answer the requests of secure aggregation at a site."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """A site's own account of the privacy that its updates have cost, and the checks that make the account true."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

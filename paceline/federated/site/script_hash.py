@@ -1,7 +1,5 @@
 """Identify a site's script, so that sites can compare theirs and operators can approve one."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os
@@ -26,5 +24,5 @@ def function_hash(function: Any) -> str:
         return ""
     try:
         return hashlib.sha256(textwrap.dedent(inspect.getsource(function)).encode(errors="replace")).hexdigest()
-    except (OSError, SyntaxError, TypeError):
+    except OSError, SyntaxError, TypeError:
         return ""

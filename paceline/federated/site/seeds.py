@@ -1,7 +1,5 @@
 """Seed a client's random number generators, without letting the server choose what a deployed client draws."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import secrets

@@ -1,7 +1,5 @@
 """`Site`, one client of a federation. Simulation and deployment both drive it through `handle`."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

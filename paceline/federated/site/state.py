@@ -1,7 +1,5 @@
 """A client's durable state, which never leaves its site."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder in which a site keeps the results of one study."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`FederatedWorker`, the public API of a script in a federation. It patches nothing in PyTorch."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -22,7 +20,7 @@ from paceline.federated.site.session import Session
 from paceline.federated.statistics import Statistics, query
 from paceline.job import Job
 from paceline.log import notice
-from paceline.train.base_worker import BaseWorker, Kept, to_count, to_number
+from paceline.train.base_worker import BaseWorker, to_count, to_number
 from paceline.train.library_loop import LibraryLoop
 
 EMPTY_LOOP = (
@@ -210,7 +208,7 @@ class FederatedWorker(BaseWorker):
             raise JobError("steps() has no bound, and local_steps = 0", "set local_steps, or call steps(n)")
         return itertools.takewhile(lambda _: not self.stopped, range(*bounds or [self._loop.max_steps]))
 
-    def keep(self, name: str, thing: Kept) -> Kept:
+    def keep[Kept](self, name: str, thing: Kept) -> Kept:
         """Restore an object from this client's last accepted round, and save it at the site after this one.
 
         Optimizers and schedulers start afresh in each round unless they are kept. With a `schedule`, a kept optimizer

@@ -1,7 +1,5 @@
 """Turn the arguments of `worker.statistics` and `worker.class_counts` into a `Query` and the site's values."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """`Statistics`, as scripts see it, the file `statistics.json`, and a weights file's reference to it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ classes. The two sums are fixed-point integers of 384 bits in 32-bit digits. The
 large mean costs the variance no precision, no range has to be set, and the order of the sites does not matter.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable

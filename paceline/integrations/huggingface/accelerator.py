@@ -1,7 +1,5 @@
 """An `accelerate.Accelerator` whose optimizer steps are exchanged by paceline."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

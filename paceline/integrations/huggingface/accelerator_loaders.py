@@ -1,7 +1,5 @@
 """The loaders that `Accelerator.prepare` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

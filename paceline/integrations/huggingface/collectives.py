@@ -1,7 +1,5 @@
 """The part of an Accelerator that Trainer and accelerate loops share: collectives, and loaders for evaluation."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Keep Transformers and TRL on the worker's device. Without DDP, they assume that all GPUs of the host are theirs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

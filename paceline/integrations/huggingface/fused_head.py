@@ -1,7 +1,5 @@
 """Let a pipeline run TRL's fused loss, which reads the head's weight without calling the head."""
 
-from __future__ import annotations
-
 import functools
 import types
 from typing import Any

@@ -1,7 +1,5 @@
 """The state of a Trainer and of an Accelerator in paceline's checkpoints."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from transformers.trainer_callback import ExportableState

@@ -1,7 +1,5 @@
 """Let only the first machine pass the main-process guards of accelerate and Transformers, and start the trackers."""
 
-from __future__ import annotations
-
 import socket
 import weakref
 from typing import Any

@@ -1,7 +1,5 @@
 """Keep the metrics and samples of replayed epochs from accelerate's trackers, which already have the true ones."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Iterable, Iterator

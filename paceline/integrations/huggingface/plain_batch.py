@@ -3,8 +3,6 @@
 Under `paceline run`, a copy of the program sees only one GPU, and paceline shares the batch in place of DataParallel.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Present the workers to accelerate as its processes, without letting it start DDP or divide a loader itself."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Show every process the folders of `save_state` that the first machine has, since programs list them to resume."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

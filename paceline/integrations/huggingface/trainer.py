@@ -23,14 +23,12 @@ The other `trainer_*.py` modules cover the arguments, files, resuming, devices, 
 Face's library of Trainer subclasses. In a *federation*, each client runs the script anew in every round.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import transformers
@@ -53,13 +51,13 @@ from paceline.libraries import TRL
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
 
-T = TypeVar("T")
-
 SEEDS_PER_ROUND = 1000
 """The distance between the data seeds of a federation's rounds. Trainer adds the epoch to the seed of its sampler."""
 
 
-def distributed(trainer_class: type[T], worker: BaseWorker | None = None, *, divide_evaluation: bool = True) -> type[T]:
+def distributed[T](
+    trainer_class: type[T], worker: BaseWorker | None = None, *, divide_evaluation: bool = True
+) -> type[T]:
     """Return a subclass of a Trainer class that trains on paceline's workers.
 
     Args:

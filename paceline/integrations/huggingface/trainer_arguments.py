@@ -4,8 +4,6 @@ The script builds its arguments as for one process. `trainer.py` passes them to 
 constructor runs, and again when Trainer creates its accelerator, so a second call must change nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.errors import ScriptError

@@ -4,8 +4,6 @@
 training, an epoch or an optimizer step begins or ends. A *substep* is a batch that only accumulates gradients.
 """
 
-from __future__ import annotations
-
 import numbers
 from typing import Any
 

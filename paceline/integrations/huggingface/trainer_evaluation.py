@@ -1,7 +1,5 @@
 """Let machines that take turns share the batches of a Trainer's evaluation."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Follow a Trainer's losses: how they are normalized, and their mean over all workers."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable

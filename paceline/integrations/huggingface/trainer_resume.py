@@ -4,8 +4,6 @@ Trainer derives its first epoch and batch from the step in a checkpoint's `train
 own checkpoint, it therefore gets a temporary folder with only that file. The real state replaces it in `resume_state`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

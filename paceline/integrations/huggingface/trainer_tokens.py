@@ -9,8 +9,6 @@ and calls this module for each window:
 - A step may consist of two windows. See `needs_equal_weights`.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Spare Trainer's call of `model.train()` in each pass, which takes a tenth of a pass that Python bounds."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

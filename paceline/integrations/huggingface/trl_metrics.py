@@ -7,8 +7,6 @@ the metrics of its own batch. Their mean, weighted by what TRL divides by, is th
 Of the machines that form one worker, only one that has computed a batch's loss keeps its metrics, so none waits for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The Keras callback. It drives a plain PyTorch loop, whose gradients are the weight changes of Keras's steps."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Keep TensorFlow and JAX on the worker's own GPU. Keras on PyTorch follows the current device."""
 
-from __future__ import annotations
-
 import importlib
 import os
 

@@ -1,7 +1,5 @@
 """Average an epoch's metrics over the workers, so that callbacks which monitor them decide alike."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import keras

@@ -1,7 +1,5 @@
 """Split arrays or a `tf.data.Dataset` among the workers."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The state of a Keras worker besides its weights: optimizer variables, dropout seeds and callbacks' counters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

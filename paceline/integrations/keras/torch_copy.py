@@ -1,7 +1,5 @@
 """A PyTorch copy of a Keras model's weights, which paceline trains in the model's place."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

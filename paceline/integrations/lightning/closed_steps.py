@@ -5,8 +5,6 @@ or updates a metric in every hundredth batch. So the step must have no branch, a
 harmless. Any doubt only costs speed.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import numbers

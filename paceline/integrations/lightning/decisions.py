@@ -4,8 +4,6 @@ A callback may go by the clock, or act only in the main process. Lightning offer
 and the module's own hooks, so the methods of its loops are wrapped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Give a Lightning Trainer paceline's strategy under `paceline run`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

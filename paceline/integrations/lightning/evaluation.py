@@ -1,7 +1,5 @@
 """Divide Lightning's validation, testing and prediction among the workers, and give all of them the whole result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Keep the layers that `save_hyperparameters` has recorded in the checkpoints of a split model."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping, MutableMapping
 from typing import Any

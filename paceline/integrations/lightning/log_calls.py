@@ -1,7 +1,5 @@
 """Record a step's calls of `self.log` on one machine, so that every machine can make them later."""
 
-from __future__ import annotations
-
 import contextlib
 import numbers
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Lightning would build them for the epoch in which it resumes. But a hook such as
 by the epoch, by a counter or at random, so it is called once more under the circumstances of its last call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

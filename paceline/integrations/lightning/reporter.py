@@ -1,7 +1,5 @@
 """Report a Trainer's position and its logged metrics to the run, for `paceline watch` and the trackers."""
 
-from __future__ import annotations
-
 import math
 import numbers
 from typing import Any

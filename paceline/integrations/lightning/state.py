@@ -4,8 +4,6 @@ Lightning's own restart repeats or skips hooks, and does not restore the metrics
 interrupted epoch begins normally, and the loops are set to their saved progress when they ask for a batch.
 """
 
-from __future__ import annotations
-
 import builtins
 from typing import Any
 

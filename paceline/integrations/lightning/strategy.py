@@ -1,7 +1,5 @@
 """The strategy, and the callback that connects a Trainer's events to the worker."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Let machines that take turns run a module's steps only for their own batches, and give all the logged values."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable

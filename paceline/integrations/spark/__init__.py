@@ -1,7 +1,5 @@
 """Train on a Spark DataFrame with `launch`, or in a `pyspark.ml` pipeline with `TorchEstimator`."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

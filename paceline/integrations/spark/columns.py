@@ -1,7 +1,5 @@
 """Validate Arrow columns and decode them to dense arrays. A struct column holds Spark ML vectors."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A `pyspark.ml` Estimator and Model for a PyTorch module."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, Self

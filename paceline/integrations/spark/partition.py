@@ -1,7 +1,5 @@
 """Read a worker's spilled partition as batches of tensors, in bounded memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

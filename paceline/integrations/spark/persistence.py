@@ -1,7 +1,5 @@
 """Save pipeline stages without pickle: parameters as JSON, classes and functions by name, weights as safetensors."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import pkgutil

@@ -1,7 +1,5 @@
 """Check a DataFrame on the driver, before any task starts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pyspark.ml.linalg import VectorUDT

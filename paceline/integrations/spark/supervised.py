@@ -1,7 +1,5 @@
 """The training loop and the predictions of `TorchEstimator`, which run on executors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

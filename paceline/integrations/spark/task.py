@@ -3,8 +3,6 @@
 The worker is a child process, because Spark reuses this one, and seeds, patches and threads must not outlive a run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 For a split model, it runs its own command again for each further rank.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import os

@@ -4,8 +4,6 @@ One small copy steps all sample tensors, while `Dataflow` follows their values t
 act as stages: they divide the samples, and pass them on with their state halfway. They must end exactly like the first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ not check strides, so a contiguous gradient for a `channels_last` parameter woul
 that come from the network or from a checkpoint are always contiguous.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

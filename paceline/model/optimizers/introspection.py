@@ -3,8 +3,6 @@
 Such an optimizer may keep values in `state`, in its param groups, in attributes, and in optimizers that it wraps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

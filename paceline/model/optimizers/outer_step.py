@@ -4,8 +4,6 @@ The momentum is stored in place of the state of the script's optimizer, which th
 checkpoints save and restore it like any other optimizer state.
 """
 
-from __future__ import annotations
-
 import torch
 from torch.optim import Optimizer
 

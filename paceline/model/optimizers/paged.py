@@ -3,8 +3,6 @@
 Such tensors claim to be on the CPU, so their copies are ordinary CPU tensors, which the optimizer's kernels reject.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Rebuild the user's optimizer on a server from its spec, and step it."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Predict whether `snapshot.restore` could load an optimizer's state into a newly built one."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator
 
 from torch.optim import Optimizer

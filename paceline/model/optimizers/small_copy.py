@@ -1,7 +1,5 @@
 """Copy a custom optimizer onto a few small tensors, so that a trial can step it without touching the script's."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

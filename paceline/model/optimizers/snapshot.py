@@ -4,8 +4,6 @@
 A snapshot is a MessagePack tree of `[kind, ...]` nodes. It is restored in place, so shared references stay shared.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import OrderedDict, defaultdict, deque

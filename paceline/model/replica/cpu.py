@@ -1,7 +1,5 @@
 """Read gradients from and load weights into a worker's model by chunk, with blocking copies."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

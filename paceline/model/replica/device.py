@@ -1,7 +1,5 @@
 """The replica for a model on an accelerator, whose copies overlap with computation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Measure how long an accelerator works on the kernels that the host has queued."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

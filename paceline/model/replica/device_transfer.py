@@ -1,7 +1,5 @@
 """Asynchronous device-to-host copies, on a side stream and through pinned memory."""
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Sequence

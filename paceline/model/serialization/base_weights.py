@@ -3,8 +3,6 @@
 Tensors are matched by their hashes, so renamed and cast ones are found, and edited ones are not.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

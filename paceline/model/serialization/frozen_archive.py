@@ -1,7 +1,5 @@
 """Turn the frozen-weight archive into the final weights file, so that a large base is written to disk only once."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -72,7 +70,7 @@ def extend_archive(
             file.flush()
             os.fsync(file.fileno())
         archive.replace(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -3,8 +3,6 @@
 A worker records this when training starts, so that exporting needs neither the script nor the libraries.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

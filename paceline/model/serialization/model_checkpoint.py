@@ -10,8 +10,6 @@ Each saving process writes one file, and any number of processes can read them. 
 The stage file of a machine also has the pipeline's `cuts` in its metadata, and the `way` that the machines have chosen.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

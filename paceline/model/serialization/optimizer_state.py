@@ -3,8 +3,6 @@
 Per-element state is split like its parameter. Scalars such as the step count are repeated for each slice.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Store nested state dicts as JSON plus tensors, preserving their types without pickling."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Save and load sparse tables: one safetensors file per table and shard, with ids, rows and optimizer state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

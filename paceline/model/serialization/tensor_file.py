@@ -1,7 +1,5 @@
 """Write a dict of tensors as a safetensors file, and check a file's format version."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Read byte ranges of a safetensors file without loading the rest."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import mmap

@@ -1,8 +1,6 @@
 """A streaming safetensors writer. Unlike the library's writer, it neither copies tensors nor holds the GIL, and it
 releases each tensor as soon as it is written."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping

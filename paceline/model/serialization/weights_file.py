@@ -1,7 +1,5 @@
 """Save and load `model.safetensors`: the model's state dict, without wrapper prefixes in its names."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json
@@ -255,5 +253,5 @@ def is_plain(value: Any) -> bool:
     """Return whether the value survives a JSON round trip."""
     try:
         return bool(json.loads(json.dumps(value)) == value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False

@@ -11,8 +11,6 @@ Every writer must therefore call `writable` first. If a reader is still active, 
 the chunk to a copy. Otherwise nothing is copied.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import Counter

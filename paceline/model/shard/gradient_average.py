@@ -7,8 +7,6 @@ some parameters. A worker omits the slices that have no gradient, so values come
 To clip by norm, `ShardStore` instead sums all chunks in advance, and keeps them in a `PendingUpdate`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

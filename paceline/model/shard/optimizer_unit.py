@@ -21,8 +21,6 @@ to 32 and 16. By tensor, it is two with the shapes (4, 5) and (4,).
 `ShardStore` calls `step` in every update. `state` and `set_state` serve checkpoints and scripts that use the state.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ All workers run the same statement, and it must take effect once. The coordinato
 server then calls `adopt` for that worker, or to drop the others' edits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ mean. For deltas `v` with coefficients `c`, the result is `sum(c * norm(v)) * u 
 `u = sum(c * v / norm(v))` (Douillard et al., "Decoupled DiLoCo", 2026, arXiv 2604.21428).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from torch import Tensor

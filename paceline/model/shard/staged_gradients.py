@@ -6,8 +6,6 @@ later whether it is used, and with which others. `ShardStore` calls `add` and `a
 either `take` for an update, or `drop`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

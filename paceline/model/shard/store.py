@@ -12,12 +12,10 @@ The coordinator chooses the contributions and their coefficients, the *terms* of
 An *edit* is a script's change to the weights or optimizer state outside `optimizer.step()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -40,8 +38,6 @@ EVICT_EVERY = 100
 
 MIN_THREADED_BYTES = 4_000_000
 """Handing a smaller shard's chunks to other threads would take longer than updating them."""
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +124,7 @@ class ShardStore:
     def _chunks_of(self, kind: Kind, optimizer_index: int) -> list[Chunk]:
         return [chunk for chunk in self.chunks if chunk.kind == kind and chunk.optimizer_index == optimizer_index]
 
-    def _map(self, function: Callable[[Any], Result], items: Sequence[Any]) -> list[Result]:
+    def _map[Result](self, function: Callable[[Any], Result], items: Sequence[Any]) -> list[Result]:
         """Call `function` for each item, in the threads if there are several, and return the results in order."""
         if self.threads == 1 or len(items) == 1:
             return list(map(function, items))

@@ -1,7 +1,5 @@
 """An embedding module that fetches only the rows a batch needs, and sends back only their gradients."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

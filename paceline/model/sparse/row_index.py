@@ -1,7 +1,5 @@
 """A vectorized hash table from 64-bit row ids to storage slots."""
 
-from __future__ import annotations
-
 import numpy as np
 
 MAX_LOAD_FACTOR = 0.5

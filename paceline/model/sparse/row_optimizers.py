@@ -1,7 +1,5 @@
 """In-place optimizer steps for the rows of a sparse table that received gradients."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """One shard of a sparse table. Rows are generated from a seed, and stored only after their first update."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import sys

@@ -5,8 +5,6 @@ backward pass that treats each row alone agrees for any of those, and two sizes 
 trigger whatever clips or normalizes them. Zeros leave only the terms that the pass adds itself, like a balancing loss.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

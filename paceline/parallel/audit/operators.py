@@ -1,7 +1,5 @@
 """Watch the operators of an audit's forward and backward passes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

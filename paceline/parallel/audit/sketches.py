@@ -4,8 +4,6 @@ A sketch is a fixed random projection. It is linear, so the sketches of the mach
 An audit therefore sends no gradient, and keeps none in memory.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Mapping

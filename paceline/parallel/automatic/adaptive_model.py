@@ -27,8 +27,6 @@ This class sets two flags. `has_trained` says that moving a weight now means sen
 continue in a checkpoint's way.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence

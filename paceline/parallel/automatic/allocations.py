@@ -4,8 +4,6 @@ The allocators' own statistics cannot replace this. A CPU has none, resetting an
 and neither tells a weight's temporary copy from an activation that grows with the batch.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass

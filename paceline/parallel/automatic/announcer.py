@@ -1,7 +1,5 @@
 """Tell the user and the run's log what the machines have chosen, and how fast that is."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Hold the way in which joined machines share a model, and move the weights for another one."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 

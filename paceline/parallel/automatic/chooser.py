@@ -1,7 +1,5 @@
 """Choose a way from the first steps or from trial passes, and another one when the steps show a faster one."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ A first step that every machine computes whole only has to `watch` for it. If it
 pass, each of them computes that pass again, and differentiates its own copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator, Sequence

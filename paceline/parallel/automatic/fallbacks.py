@@ -11,8 +11,6 @@ backward pass*: `torch.autograd.grad`, or two backward passes for one forward pa
 The error reaches the script only if none of these is possible, usually for lack of memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from torch import Tensor

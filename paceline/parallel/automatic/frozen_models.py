@@ -1,7 +1,5 @@
 """Divide the calls of the models that `worker.prepare_frozen` has got. Every machine holds all of their weights."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import os

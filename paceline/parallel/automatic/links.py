@@ -1,7 +1,5 @@
 """Measure the link between every two machines, and order a pipeline's stages so that they avoid the slow ones."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Time a training pass and the optimizer on every machine."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Decide what follows when a way is predicted to exceed the machines' memory, or has run out of it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

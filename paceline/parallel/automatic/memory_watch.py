@@ -1,7 +1,5 @@
 """Test the machines' memory before they take a way, and compare later batches with the one that they have measured."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

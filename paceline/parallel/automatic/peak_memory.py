@@ -4,8 +4,6 @@ A machine always holds its weights, gradients and optimizer state. The largest o
 the gradients, and the optimizer's step. The trials that verify a way have a peak of their own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Predict the step time and the memory of each way from a profile, with the formulas of `paceline.costs`."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

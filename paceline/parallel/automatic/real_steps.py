@@ -1,7 +1,5 @@
 """Choose a way from the times of real steps, so that a model which fits starts to train without trial passes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean, median_low
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Machines share only the calls of prepared models. To share a frozen encoder or a
 guess that every machine makes those calls alike. Workers divide such work without a guess, because each has its batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import shlex

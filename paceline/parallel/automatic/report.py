@@ -1,7 +1,5 @@
 """Explain the machines' choice to the user."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Time the calls of a step that train nothing, such as those of a frozen encoder or of a teacher."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Compare the observed steps with one machine's, and name the largest loss of time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.costs.units import Seconds

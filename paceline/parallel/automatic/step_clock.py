@@ -1,7 +1,5 @@
 """Take one machine's times in the real steps."""
 
-from __future__ import annotations
-
 import time
 
 from paceline.parallel.automatic.real_steps import PassTime

@@ -9,8 +9,6 @@ A `Profile` holds the model's layers, the machines' speeds and links, and the pa
 loop say about a step. `AdaptiveModel` creates it and tells it about the loop, and `Chooser` asks it for profiles.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Watch the steps of the chosen way, ask for a review when they change for long, and correct the profile by them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from statistics import median

@@ -1,7 +1,5 @@
 """Compress the machines' gradient sum as the job's `codec` says, and choose its bits under "auto"."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Take the time and the memory of one trial pass unit by unit, so that the model need not fit in memory."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The formulas for time that several kinds of ways share: passes, transfers and the sum of the gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.codecs.automatic import CODING_S_PER_BYTE

@@ -1,7 +1,5 @@
 """The ways in which machines can share a model's work, and the measurements that decide between them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Decide whether the machines watch a whole step before they choose, and combine the profiles of its passes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

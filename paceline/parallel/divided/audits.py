@@ -1,7 +1,5 @@
 """Notice when a body takes a new path through its code, which calls for an audit besides the scheduled ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import zip_longest
 from typing import NamedTuple

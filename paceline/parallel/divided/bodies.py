@@ -1,7 +1,5 @@
 """Remember which kinds of calls are bodies, and revise that when an audit fails."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """What a divided pass costs beyond its share of the work."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Find the couplings between rows in a pipeline's blocks that the first batch does not exercise."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Collection

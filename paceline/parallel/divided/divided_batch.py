@@ -1,13 +1,11 @@
 """Handle the script's calls while every machine holds the whole model, and computes some rows of each batch."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -31,7 +29,6 @@ from paceline.parallel.trials import trial_pass, undone
 
 logger = logging.getLogger(__name__)
 
-Pass = TypeVar("Pass", bound=passes.DividedPass)
 
 Draws = Callable[[draws.Restoring], contextlib.AbstractContextManager[Any]]
 """`draws.as_divided` for one pass."""
@@ -270,7 +267,7 @@ class DividedBatch(WayRunner):
         output = started.finish(summed)
         return output if finish is None else finish(output)
 
-    def _start(self, site: Site, tally: Tally, new_pass: Callable[..., Pass]) -> Pass | None:
+    def _start[Pass: passes.DividedPass](self, site: Site, tally: Tally, new_pass: Callable[..., Pass]) -> Pass | None:
         """Compute this machine's rows of a call, and audit that if it is due. Return None if the call is no body."""
         shared = self._shared
         work = site.work

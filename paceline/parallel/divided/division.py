@@ -1,7 +1,5 @@
 """Find out from three trial passes whether a call can be divided by rows, and how its outputs then combine."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

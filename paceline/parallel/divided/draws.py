@@ -1,7 +1,5 @@
 """Give a pass over the whole batch the dropout masks that the machines have drawn for their rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any

@@ -5,8 +5,6 @@ whose weight is still 0. Its operations are there all the same: they make a tens
 of rows. Libraries' modules do that for harmless reasons, such as routing tokens to experts, so they are only audited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import math

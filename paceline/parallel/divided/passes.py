@@ -3,8 +3,6 @@
 All machines then compute the same from it, and each takes its rows of the gradient back through the body.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Compute a body on a few rows for an audit of its gradients: divided as a real pass is, and whole on one machine."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

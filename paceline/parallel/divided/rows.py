@@ -3,8 +3,6 @@
 The rows are joined when other code first uses them. A body that takes another's output or gradient needs only its own.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Sequence
 from typing import Any

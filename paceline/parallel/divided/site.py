@@ -1,7 +1,5 @@
 """Describe one call of a module, and tell which calls take the same path through it."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Offer the calls inside a model for division, while every machine runs its own code on the whole batch."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """One block under `fully_shard`, with weighted gradients and parameters that only some ranks use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 

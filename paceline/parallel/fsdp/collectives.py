@@ -1,7 +1,5 @@
 """The collectives of the FSDP ranks. They weight each rank's gradients, and detect ranks that have diverged."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

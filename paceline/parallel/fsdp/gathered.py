@@ -1,7 +1,5 @@
 """Guards for the gathered copy that stands in for a sharded parameter during a call of the model."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@
 It would also leave the gathered copies in `model.parameters()` after a forward pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

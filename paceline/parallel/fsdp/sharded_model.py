@@ -1,7 +1,5 @@
 """Decide how each parameter is sharded, and drive the gathers and reductions from the script's own calls."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Keep each stage's copies of the other stages' buffers up to date, because the script may read them anywhere."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 

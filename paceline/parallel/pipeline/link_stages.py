@@ -7,8 +7,6 @@ The order of tasks therefore varies, but the order of additions does not. A stag
 order, and stages of one rank that share a tensor add to separate gradients, which are summed at the end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Split a model into stages, and handle the script's calls into it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

@@ -4,8 +4,6 @@ The stages compute the units, including the head, on micro-batches. Every rank t
 whole batch with the joined outputs. The loss is thus computed once on the whole batch, and may have any form.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any

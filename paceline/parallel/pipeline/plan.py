@@ -1,7 +1,5 @@
 """What the trial passes have found out about one kind of call: its unit calls, and the stages that they form."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Plan a pipeline from trial passes over a few rows, and check that micro-batches do not change the result."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

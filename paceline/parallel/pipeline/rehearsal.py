@@ -3,8 +3,6 @@
 Both runs pass through the stages, so no rank needs another's weights, and a model of any size can be audited.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

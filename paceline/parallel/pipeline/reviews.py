@@ -5,8 +5,6 @@ before a pass. A new path shows only in it, so the ranks tell each other at the 
 check the next one before it runs.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Hashable, Iterable

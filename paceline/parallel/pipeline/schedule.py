@@ -5,8 +5,6 @@ two ranks' programs together. All programs therefore follow one global order, in
 can always proceed. No deadlock is possible, even if sends block, messages have no tags, and the costs are wrong.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Literal, NamedTuple
 

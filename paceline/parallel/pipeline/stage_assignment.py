@@ -3,8 +3,6 @@
 Every rank still has all initial weights, so it times the whole model by itself, and only changed weights travel.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import defaultdict

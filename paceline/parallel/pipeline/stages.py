@@ -3,8 +3,6 @@
 A stage is a pass through the model's own forward code, which replays the outputs of earlier stages.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

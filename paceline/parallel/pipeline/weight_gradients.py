@@ -5,8 +5,6 @@ receives its terms in the order of the backward passes, whenever they are comput
 A layer with hooks, a subclass, a shared weight or autocast computes its gradient as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools
@@ -343,5 +341,5 @@ def _is_exact(count: int, shape: tuple[int, int], is_contiguous: bool, has_bias:
     matrix = draw(shape) if is_contiguous else draw(shape[::-1]).T
     try:
         return _rearranged(matrix, count)(rows, bias).equal(_plain(matrix)(rows, bias))
-    except (AttributeError, RuntimeError):  # These operators are not part of PyTorch's public interface.
+    except AttributeError, RuntimeError:  # These operators are not part of PyTorch's public interface.
         return False

@@ -1,7 +1,5 @@
 """Decide when a kind of call is audited, and remember the updates that no audit has covered."""
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import time

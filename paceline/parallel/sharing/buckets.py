@@ -1,7 +1,5 @@
 """Group gradients into buckets, and turn each bucket into one message."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 

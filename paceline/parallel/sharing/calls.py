@@ -1,7 +1,5 @@
 """One call of the script into a shared model."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

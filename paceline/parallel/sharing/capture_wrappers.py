@@ -3,8 +3,6 @@
 Those versions have no hooks for them. A model wraps the `forward` of its layers for the duration of one call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterable, Iterator

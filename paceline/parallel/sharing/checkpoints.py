@@ -4,8 +4,6 @@ A recomputation must be computed as its first call was, which is on the whole ba
 is shared as usual, so that the same random state gives it the same dropout masks as a call outside the backward pass.
 """
 
-from __future__ import annotations
-
 from weakref import WeakKeyDictionary
 
 import torch

@@ -7,8 +7,6 @@ their devices' draws are made on the CPU. If their CPUs differ too, NumPy draws 
 Ranks that draw alike keep PyTorch's kernels. So does code that only one rank runs: see `randomness.seed_own_stream`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterator

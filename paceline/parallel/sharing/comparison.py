@@ -1,7 +1,5 @@
 """Compare trial passes over a whole batch and over its parts, within what rounding can explain."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

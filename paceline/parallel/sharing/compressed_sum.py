@@ -1,7 +1,5 @@
 """Compress the buckets of the machines' gradient sum, with error feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 

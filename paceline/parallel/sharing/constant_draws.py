@@ -1,7 +1,5 @@
 """Replace random draws by constants, so that trial passes over different rows can be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Self
 

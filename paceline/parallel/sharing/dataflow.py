@@ -1,7 +1,5 @@
 """Follow the tensors of a trial pass, and find the unit outputs that each later call depends on."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple

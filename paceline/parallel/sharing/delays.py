@@ -12,8 +12,6 @@ the script can change none of that. Anything that this module does not recognize
 | a hook | never |
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections import Counter, defaultdict

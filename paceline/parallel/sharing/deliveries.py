@@ -1,7 +1,5 @@
 """Messages that one machine sends to all others as soon as it can, and that they read only when they need them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

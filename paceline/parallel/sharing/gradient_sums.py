@@ -1,7 +1,5 @@
 """Combine the gradients of tensors that several ranks hold."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Keep track of the backward passes of a step, and complete the gradients when something first needs them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """The side channels of Transformers models: key-value caches, and outputs that hooks collect."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections import OrderedDict

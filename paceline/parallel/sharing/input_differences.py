@@ -1,7 +1,5 @@
 """Tell model inputs that ranks have only rounded differently from inputs that really differ, and name the cause."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Sequence

@@ -14,8 +14,6 @@ For example, `model(batch)` leads to `enter`. A pipeline sets its handler, and c
 applies to it. `run` from `resumable.py` makes that call, and returns any other value as it is.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

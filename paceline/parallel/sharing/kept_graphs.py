@@ -4,8 +4,6 @@ It counts the references to the tensors that the pass has created. The output an
 other one keeps the tensor. It therefore does not matter which code has stored the tensor, or where.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

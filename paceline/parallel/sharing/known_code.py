@@ -1,7 +1,5 @@
 """Tell the code whose inputs are all known from code that may read any variable of the script."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import dis

@@ -5,8 +5,6 @@ any machine may do alone. A large output must be *fetched*, by all machines toge
 that machine runs the operations, and sends their small results, so a loss on the logits never moves the logits.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Collection, Sequence

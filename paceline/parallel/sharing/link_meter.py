@@ -1,7 +1,5 @@
 """Measure the links between machines by the gradient sum's own traffic, at no cost to a step."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict, deque

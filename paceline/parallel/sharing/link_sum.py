@@ -15,8 +15,6 @@ With leaves a, b and c, one machine's messages to a peer may be:
     `finish`:             manifest: 3 buckets, with terms of a, b and c
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -6,8 +6,6 @@ those. Large outputs stay on one machine, which alone computes their gradients. 
 and tensors that this machine's script has passed to each operation.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ temporary tensors, so it is a lower bound, and placement leaves a margin where i
 measure the rest, in `automatic/allocations.py`.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

@@ -4,8 +4,6 @@
 without waiting.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import queue

@@ -1,7 +1,5 @@
 """Divide a batch into micro-batches along the first dimension of its tensors."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Collection, Mapping

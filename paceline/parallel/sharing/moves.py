@@ -1,7 +1,5 @@
 """Bring weights, gradients, buffers and attributes to the ranks that a new placement gives them to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from torch import Tensor

@@ -4,8 +4,6 @@ Small tensors, such as the loss, are sent at once. A large one, such as the logi
 uses it. A machine that knows the output's form from earlier calls need not wait even for the small ones.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

@@ -3,8 +3,6 @@
 Sharing such a call would mix the ranks' data. Each rank gets the output for its own inputs instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable

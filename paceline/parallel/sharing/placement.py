@@ -1,7 +1,5 @@
 """Record which pipeline rank holds each block, the embedding and the head, and empty the other ranks' parameters."""
 
-from __future__ import annotations
-
 import contextlib
 from bisect import bisect_right
 from collections import defaultdict

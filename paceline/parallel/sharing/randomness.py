@@ -1,7 +1,5 @@
 """Keep the ranks' random streams equal, although each rank runs different parts of the model."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

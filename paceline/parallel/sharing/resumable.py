@@ -14,8 +14,6 @@ therefore does not call it. It returns a `Resumable`, whose generator yields whe
 `interception.py` passes that to `run`, which runs the generator uncompiled, and calls `forward` outside of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple
 

@@ -4,13 +4,11 @@
 the hooks, and read the finished graph instead. That is second best, because some nodes hide what they have saved.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +19,6 @@ from paceline.parallel.sharing.delays import count_nodes, saved_slots
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 _are_hooks_refused = False
 
@@ -31,7 +28,7 @@ def are_hooks_refused() -> bool:
     return _are_hooks_refused
 
 
-def repeat_if_refused(trial: Callable[[], Result]) -> Result:
+def repeat_if_refused[Result](trial: Callable[[], Result]) -> Result:
     """Return the result of a trial, which runs a second time if it is the first to refuse the hooks."""
     were_refused = _are_hooks_refused
     try:
@@ -70,7 +67,7 @@ class SavedTensors:
     def __init__(self) -> None:
         self._saved = weakref.WeakSet[_Saved]()
 
-    def record(self, compute: Callable[[], Result]) -> Result:
+    def record[Result](self, compute: Callable[[], Result]) -> Result:
         first_node = count_nodes()
         with _hooks(self._pack, _unpack):
             output = compute()
@@ -98,7 +95,7 @@ def _unpack(packed: _Saved) -> Tensor:
     return packed.tensor
 
 
-def count_saved_bytes(compute: Callable[[], Result], weights: Iterable[Tensor]) -> tuple[Result, int]:
+def count_saved_bytes[Result](compute: Callable[[], Result], weights: Iterable[Tensor]) -> tuple[Result, int]:
     """Return a function's result, and the bytes that autograd has saved for it apart from `weights`."""
     saved = SavedTensors()
     output = repeat_if_refused(lambda: saved.record(compute))

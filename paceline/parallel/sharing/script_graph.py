@@ -1,7 +1,5 @@
 """Represent the machines' work in the script's autograd graph, and collect the gradients that reach it."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The model that a worker's ranks share, and the interface of a way to compute its calls."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

@@ -1,7 +1,5 @@
 """Notice what a pass, or the script between two passes, has changed in a model apart from its gradients."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

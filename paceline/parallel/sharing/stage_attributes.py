@@ -1,7 +1,5 @@
 """Carry the attributes that a pipeline's passes have changed, such as counters and flags, over to the next way."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Hashable
 from typing import Any, NamedTuple

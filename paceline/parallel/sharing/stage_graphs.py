@@ -4,8 +4,6 @@ A probe cannot know which of the tensors that a model keeps the loss will use. A
 of their creation, so the numbers show whether the script's graph leads into a stage's own.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ therefore notes a few elements of every gradient that autograd accumulates. Thes
 up to the same elements of the sum. Rounding has a strict bound for single elements, so it causes no false alarm.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Compute a call of the shared model on one machine, whichever way the machines share their steps in."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn

@@ -1,7 +1,5 @@
 """Read and write the tensors of a waiting machine, for a solo call in a pipeline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 

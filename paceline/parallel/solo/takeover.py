@@ -1,7 +1,5 @@
 """Let the leader finish a program by itself, after another machine has failed outside the training loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

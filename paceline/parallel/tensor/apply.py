@@ -1,7 +1,5 @@
 """The entry point of tensor parallelism."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

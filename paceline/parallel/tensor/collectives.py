@@ -1,7 +1,5 @@
 """Differentiable collectives over the tensor ranks. They form two pairs, each the backward pass of its partner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

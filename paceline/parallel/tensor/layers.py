@@ -1,7 +1,5 @@
 """The layer types that can be split, and which elements of their parameters each rank holds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

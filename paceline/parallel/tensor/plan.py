@@ -5,8 +5,6 @@ an attribute counts, so `verification.py` tests each proposal. Where an automati
 splits each linear layer on its own, which needs no knowledge of the code around it.
 """
 
-from __future__ import annotations
-
 import difflib
 import math
 import re

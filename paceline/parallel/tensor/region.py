@@ -1,7 +1,5 @@
 """The state of a split region: the computation between column-wise layers and the row-wise layer that follows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

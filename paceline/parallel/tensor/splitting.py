@@ -1,7 +1,5 @@
 """Carry out a plan: replace parameters with DTensors, and make their layers compute on the local shards."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -4,8 +4,6 @@ Only a real call shows which arguments a block takes. The comparison runs on cop
 recomputation do not affect it. The copies have random weights, because a zero-initialized layer would hide faults.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import statistics

@@ -15,8 +15,6 @@ The `SharedModel` holds what the machines share: `mesh` connects them, `gradient
 the step, and `deliveries` carries small messages. Outside `using_shards()`, modules show stand-ins for their weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Hashable, Iterator

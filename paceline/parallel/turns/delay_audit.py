@@ -4,8 +4,6 @@ The audited pass itself runs at once, so its update is right whatever the audit 
 takes its place in the queue, and only the sketches of that one's gradients are kept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

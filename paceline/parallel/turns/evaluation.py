@@ -1,7 +1,5 @@
 """Share an evaluation by whole batches: each machine computes some, and all get every result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ What the other machines do depends on what the pass leaves behind, as `Effects` 
 not even wait for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

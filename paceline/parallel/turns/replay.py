@@ -1,7 +1,5 @@
 """Compute a forward pass again on every machine, because `torch.autograd.grad` needs its graph where the script is."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

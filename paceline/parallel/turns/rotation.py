@@ -8,8 +8,6 @@ no clock: which machine adds which gradients decides the last bits of the result
 and `restart` when the gradients are complete. In between, it or `black_box.py` calls `take` once for each pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Show the script's gradient hooks the gradient of a whole batch, when its passes run in parts."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Answer `model.parameters()` without a walk over the modules. Trainer calls it twice in every step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any

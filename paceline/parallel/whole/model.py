@@ -1,7 +1,5 @@
 """Show the script its own parameter objects in a split model's modules, and gather them for a block of code."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

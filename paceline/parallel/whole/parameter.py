@@ -1,7 +1,5 @@
 """`WholeParameter`, which the script's own parameter objects become when the model is split."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -4,8 +4,6 @@ No edge leads from such a pass to the weights that it has used, so autograd woul
 module's *anchor* instead, which is an empty leaf. Asking for an anchor's gradient runs that module's passes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The scope in which a split model's modules show this rank's shards, instead of the script's stand-ins."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The tensors in a split model's state dict. They are copies with real memory, and pass writes on to the model."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from typing import Any

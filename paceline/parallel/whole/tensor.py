@@ -5,8 +5,6 @@ other operator runs on gathered copies, and each rank keeps its part of what was
 Elementwise writes and norms skip the gathering.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from typing import Any, NoReturn

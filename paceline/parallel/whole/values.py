@@ -1,7 +1,5 @@
 """The elements of one whole tensor, spread over the ranks like those of a parameter."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

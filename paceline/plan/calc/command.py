@@ -1,7 +1,5 @@
 """The `calc` command: one subcommand per registered calculation, built from its signature."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable

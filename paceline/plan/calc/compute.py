@@ -1,7 +1,5 @@
 """FLOPs, utilisation and compute time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from paceline.costs import compute as costs

@@ -1,7 +1,5 @@
 """Help text for `calc` inputs. A `calculation.input` key overrides the text for one calculation."""
 
-from __future__ import annotations
-
 INPUT_HELP = {
     "accumulate": "Gradient accumulation steps",
     "backward": "Time a stage takes for a micro-batch's backward pass",

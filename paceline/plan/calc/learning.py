@@ -1,7 +1,5 @@
 """Batch size, learning rate and speed-up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

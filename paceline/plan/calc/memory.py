@@ -1,7 +1,5 @@
 """Memory of weights, optimizer state and activations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

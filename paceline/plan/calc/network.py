@@ -1,7 +1,5 @@
 """Communication and compression."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Literal

@@ -1,7 +1,5 @@
 """Pipeline parallelism."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from paceline.costs import learning

@@ -4,12 +4,10 @@ A calculation is a generator decorated with `@entry`. It yields a `Line` per res
 parameters become flags: annotations give their units and `input_help` their help. Its docstring is the command's help.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.costs.units import Quantity, checked
 from paceline.errors import JobError, nearest
@@ -86,12 +84,12 @@ class Answer:
         return next(line.value for line in self.lines if line.name == name)
 
 
-F = TypeVar("F", bound=Callable[..., Iterator[Line | str]])
-
 ENTRIES: dict[str, Entry] = {}
 
 
-def entry(*, source: str, leaves_out: str, name: str = "", needs: Mapping[str, str] | None = None) -> Callable[[F], F]:
+def entry[F: Callable[..., Iterator[Line | str]]](
+    *, source: str, leaves_out: str, name: str = "", needs: Mapping[str, str] | None = None
+) -> Callable[[F], F]:
     """Register a calculation under `name`, which defaults to the function's name with hyphens."""
 
     def add(function: F) -> F:

@@ -1,7 +1,5 @@
 """Stragglers, failures and cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from paceline.costs import money, reliability, stragglers

@@ -1,7 +1,5 @@
 """The `describe` and `hardware` commands, which print model statistics and hardware profiles."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any
 

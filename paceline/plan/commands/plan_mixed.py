@@ -1,7 +1,5 @@
 """`paceline plan` for clusters with several device types."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The `presets` command: list named algorithms with their settings and traffic."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Per-device time of a layer, embedding or head, including tensor, context and expert communication."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Valid values of plan options, kept separate so that `--help` imports little."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 Goal = Literal["time", "cost", "quality"]

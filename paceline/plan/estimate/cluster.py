@@ -1,7 +1,5 @@
 """A homogeneous cluster: its topology, and kernel times on one of its devices."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

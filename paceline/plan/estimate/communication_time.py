@@ -1,7 +1,5 @@
 """Time of collectives and sends in a cluster. A `flat` collective uses only one network card per host."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

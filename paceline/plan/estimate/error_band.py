@@ -1,7 +1,5 @@
 """The planner's error against published runs, and rounding to match that accuracy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.costs.units import Quantity

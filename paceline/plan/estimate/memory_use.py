@@ -1,7 +1,5 @@
 """Per-device memory of each pipeline stage, by category."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from paceline.costs.codecs import FEEDBACK_BYTES

@@ -1,7 +1,5 @@
 """Partition identical items or a chain of layers so that the slowest device finishes as early as possible."""
 
-from __future__ import annotations
-
 import bisect
 import heapq
 import math

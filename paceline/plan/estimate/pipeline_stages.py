@@ -1,7 +1,5 @@
 """The layer range and per-device parameter count of each pipeline stage."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from dataclasses import dataclass

@@ -1,11 +1,9 @@
 """Estimate the time of a whole training step, by category."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from paceline.costs import codecs, pipeline
 from paceline.costs.units import Count, Seconds
@@ -18,8 +16,6 @@ from paceline.plan.estimate.strategy import Strategy
 from paceline.plan.estimate.task import Task
 from paceline.plan.models.description import Layer
 from paceline.plan.pace import SYNCHRONOUS, Pace
-
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class StepTime(NamedTuple):
@@ -65,7 +61,7 @@ class StageTime(NamedTuple):
         return self.layers * self.block.total_s + self.ends_s + self.hop_s
 
 
-def cached_by(*names: str) -> Callable[[Method], Method]:
+def cached_by[Method: Callable[..., Any]](*names: str) -> Callable[[Method], Method]:
     """Cache an estimator method by the named strategy fields and its other arguments."""
     parts = attrgetter(*names)
 

@@ -1,7 +1,5 @@
 """A parallelism strategy and its validity rules."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import groupby
 

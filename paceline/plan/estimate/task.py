@@ -1,7 +1,5 @@
 """The planner's input, and its assumptions about the training library."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Balance pipeline stages by giving them different numbers of layers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The `bench` command: profile this host, or serve a peer that measures the link to it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ Run as a module with an ADDRESS argument, it reads a hex token from stdin and pr
 when the peer finishes or stdin closes, so it cannot outlive its parent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

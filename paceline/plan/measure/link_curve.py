@@ -1,7 +1,5 @@
 """Convert measured transfer times to a link's bandwidth curve."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

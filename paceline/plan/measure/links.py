@@ -1,7 +1,5 @@
 """Measure link latency and bandwidth against an `echo_server`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

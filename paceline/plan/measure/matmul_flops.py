@@ -1,7 +1,5 @@
 """Measure CPU matmul throughput."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Measure single-thread copy bandwidth into private and shared memory."""
 
-from __future__ import annotations
-
 import shutil
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path

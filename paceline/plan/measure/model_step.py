@@ -5,8 +5,6 @@ the last item of the batch is the target: the loss is `loss(model(*inputs), targ
 batch is a single tensor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.util

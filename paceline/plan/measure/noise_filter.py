@@ -1,10 +1,7 @@
 """Retry measurements that CPU steal from other virtual machines has disturbed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, StealCounter
 
@@ -12,10 +9,8 @@ TRIES = 3
 LONG_S = 30.0
 """Longer measurements are not retried."""
 
-T = TypeVar("T")
 
-
-def least_disturbed(action: Callable[[], T]) -> T:
+def least_disturbed[T](action: Callable[[], T]) -> T:
     """Run `action` up to three times while CPU steal is high, and return the result with the least steal."""
     found: list[tuple[float, T]] = []
     while len(found) < TRIES:

@@ -1,7 +1,5 @@
 """Print a hardware profile as a table."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, describe_steal

@@ -1,7 +1,5 @@
 """Measure the link to another host, authenticated by a one-time token."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import logging

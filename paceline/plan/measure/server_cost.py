@@ -1,7 +1,5 @@
 """Measure a parameter server's gradient sum and optimizer update, in this process."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.costs.hardware import Work

@@ -1,7 +1,5 @@
 """Measure what formulas cannot give, with a short real run of one worker and one server."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Repeat a measurement within a time budget and summarize it by percentiles."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compare the ways to use a heterogeneous cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Heterogeneous data parallelism, with equal or speed-proportional shares of the batch."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 import math

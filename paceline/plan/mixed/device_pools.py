@@ -1,7 +1,5 @@
 """The device pools of a heterogeneous cluster, one per device type."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Heterogeneous pipelines: each pool holds consecutive stages, and faster stages get more layers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

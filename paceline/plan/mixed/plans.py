@@ -1,7 +1,5 @@
 """Result types for heterogeneous plans."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """A model's parameters, FLOPs and saved activations by layer. All figures are per example."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 

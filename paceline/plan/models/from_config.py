@@ -1,7 +1,5 @@
 """Describe a model from a local Hugging Face `config.json`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describe any `nn.Module` by tracing its forward pass on fake tensors."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import logging

@@ -1,7 +1,5 @@
 """The dimensions of a decoder-only or encoder-only transformer, and the sizes derived from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Find out whether `--codec auto` would make a plan much faster. It is inexact, so it is advised and never ranked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

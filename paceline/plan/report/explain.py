@@ -1,7 +1,5 @@
 """Explain a plan: its bottlenecks, its assumptions and the most useful hardware upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

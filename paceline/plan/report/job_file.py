@@ -1,7 +1,5 @@
 """Write a plan as a job file for `paceline train`."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Print heterogeneous plans as a table or as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any

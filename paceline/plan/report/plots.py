@@ -1,7 +1,5 @@
 """Plot the time and memory breakdown of plans."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Summarize the prediction errors that past runs recorded in `runs/ledger.jsonl`."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from collections import defaultdict
@@ -38,7 +36,7 @@ def read_ledger(path: str | os.PathLike[str]) -> list[dict[str, Any]]:
     for line in lines:
         try:
             row = msgspec.json.decode(line)
-        except (msgspec.DecodeError, RecursionError, UnicodeError):
+        except msgspec.DecodeError, RecursionError, UnicodeError:
             continue
         if isinstance(row, dict) and isinstance(row.get("axes"), dict) and isinstance(row.get("errors"), dict):
             rows.append(row)

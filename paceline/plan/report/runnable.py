@@ -1,7 +1,5 @@
 """Decide whether `paceline train` can run a plan, and suggest alternatives if it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

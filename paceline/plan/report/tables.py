@@ -1,7 +1,5 @@
 """Print ranked plans and rejected strategies as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Find workers that count equally in the average although they have sliced their data into unequal batches."""
 
-from __future__ import annotations
-
 from paceline.errors import ScriptError
 from paceline.protocol.agreement.mismatch import Difference
 

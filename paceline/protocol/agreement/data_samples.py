@@ -1,7 +1,5 @@
 """Compare the fingerprints of two datasets, allowing for rounding and random augmentation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from paceline.protocol import messages as m

@@ -1,7 +1,5 @@
 """Find workers that compete for one accelerator although they could use another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from paceline.protocol import messages as m

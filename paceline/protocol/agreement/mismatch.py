@@ -1,7 +1,5 @@
 """A difference between two processes, and what the job's `on_mismatch` makes of it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.errors import PacelineError

@@ -1,7 +1,5 @@
 """Find workers, or fsdp ranks, whose steps draw the same random numbers although they have different batches."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from paceline.errors import ScriptError

@@ -1,7 +1,5 @@
 """When workers are compared during training."""
 
-from __future__ import annotations
-
 INTERVAL = 64
 """The longest interval between two checks, in steps. It must be a power of two."""
 

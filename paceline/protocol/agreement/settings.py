@@ -5,8 +5,6 @@ the span of all three clocks over which a value was constant. If two spans overl
 differ, then the value follows none of the clocks, but something that only one worker has, such as its own loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compare the data, code, arguments and library versions of two processes that are about to train together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from paceline.errors import ACCEPT_FIX, DataError, ScriptError

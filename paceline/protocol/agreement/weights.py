@@ -1,7 +1,5 @@
 """Compare the digests of weights that should be equal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

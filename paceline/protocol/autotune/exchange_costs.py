@@ -1,7 +1,5 @@
 """Predict the time of an exchange with each codec, and find the codec and the interval that hide it."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

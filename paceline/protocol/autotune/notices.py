@@ -1,7 +1,5 @@
 """The sentences in which `preset = "auto"` reports its choices, and what they mean for the result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds

@@ -1,7 +1,5 @@
 """Summarize the workers' recent timings with medians, so that one slow step changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median, median_low

@@ -1,7 +1,5 @@
 """Decide when the plan changes: quickly in the trial at the start, and later only if a change has lasted."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Give faster workers more of the work: a larger share of each global batch, or more local steps."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Mapping
 from statistics import median

@@ -1,7 +1,5 @@
 """The coordinator's side of all-reduce: contributions are complete once every group member has announced the sum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar

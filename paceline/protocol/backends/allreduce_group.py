@@ -4,8 +4,6 @@ A sum is committed once all members have announced it, so all of them apply the 
 batch contribute zeros. If a member fails, the others repeat the sum as the next generation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

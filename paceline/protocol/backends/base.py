@@ -1,7 +1,5 @@
 """The interface between the coordinator and a backend."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -3,8 +3,6 @@
 Workers wait for their neighbours directly. The coordinator only tells idle workers which rounds to join.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

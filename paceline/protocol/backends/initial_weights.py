@@ -5,8 +5,6 @@ such worker writes the frozen parameters and the buffers to the *archive*, a fil
 checkpoints refer to instead of holding a copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

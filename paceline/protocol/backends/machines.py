@@ -4,8 +4,6 @@ A step is complete when it is reported, and its `Release` is a receipt. No other
 admits no worker but the one that has them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar

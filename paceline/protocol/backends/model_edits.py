@@ -6,8 +6,6 @@ steps in an epoch, and a script may count steps per epoch or over the whole run.
 *common* count, which is equalised at the end of each epoch, and each worker's *local* count.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 HISTORY_SIZE = 1000

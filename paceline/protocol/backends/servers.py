@@ -13,8 +13,6 @@ tensors. It gives all shards the same commands in the same order, so that they m
 Nothing here does I/O: the methods return `Action`s, the messages that the caller must send in order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

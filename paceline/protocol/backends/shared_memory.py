@@ -7,8 +7,6 @@ For a checkpoint, the workers are *halted* while the servers copy the memory. Th
 `halted` for each worker, and `snapshot_taken`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the run folder, the machines and the mirrors report about checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

@@ -14,8 +14,6 @@ The coordinator, which directs the run, makes these calls in `coordinator/comple
 event and as time passes. Before the run ends, it waits while `is_any_behind` the last checkpoint.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A checkpoint is *pending* until all its files are in the run folder. One is copi
 slow link skips some. A pending checkpoint serves for a resume as long as its machines come back with their disks.
 """
 
-from __future__ import annotations
-
 import math
 
 from paceline.protocol import messages as m

@@ -1,7 +1,5 @@
 """Choose the backend of a job without `via`: all-reduce if every worker has its own accelerator, and else servers."""
 
-from __future__ import annotations
-
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, SendTo, notice
 from paceline.protocol.coordinator.state import RunState

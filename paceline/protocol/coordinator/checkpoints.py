@@ -5,8 +5,6 @@ done so since the last update, those states match the weights, and shards and wo
 asynchronous policy, an update does not invalidate a capture, so a worker's state may be a few steps old.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

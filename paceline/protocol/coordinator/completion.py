@@ -5,8 +5,6 @@ machines must first send their stage files, and the mirrors, which run inside wo
 Neither is awaited once it has stopped making progress.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from paceline.protocol.actions import Action, DiscardCheckpoint, SetAsideCheckpoint, notice

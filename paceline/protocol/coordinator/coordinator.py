@@ -1,7 +1,5 @@
 """The coordinator's entry points, which route connections, messages and clock ticks to its collaborators."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from paceline.errors import PacelineError, RunOver

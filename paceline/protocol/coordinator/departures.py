@@ -1,7 +1,5 @@
 """Fault tolerance: decide whether the run continues, waits or ends when a process finishes, fails or times out."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

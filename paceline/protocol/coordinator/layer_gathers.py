@@ -1,7 +1,5 @@
 """Match the all-gathers that layers make inside a step, such as those of `SyncBatchNorm`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

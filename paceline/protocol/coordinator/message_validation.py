@@ -1,7 +1,5 @@
 """Reject well-formed but invalid worker messages before they change any state. Only the sender's link is closed."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Track failed workers that load their own data, which the dispatcher cannot reassign."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from paceline.protocol.actions import Action, LogEvent, notice

@@ -1,7 +1,5 @@
 """Break the deadlock in which workers wait for each other in the steps of different optimizers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Answer signals with a checkpoint. SIGTERM then ends the run or releases one worker, and Ctrl-C gets a reply."""
 
-from __future__ import annotations
-
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, SendTo, broadcast, notice
 from paceline.protocol.coordinator.shutdown import Shutdown

@@ -1,7 +1,5 @@
 """Keep each worker's latest progress report, from which restarted and late workers enter the run."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

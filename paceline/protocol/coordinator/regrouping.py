@@ -1,7 +1,5 @@
 """Take the final checkpoint before a range of `machines` changes its group, and end the run so that it restarts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from paceline.errors import Interrupted, MachinesChanged, ServerLost, WorkerLost

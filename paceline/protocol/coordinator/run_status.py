@@ -1,7 +1,5 @@
 """Derive the run's `Status` from the coordinator's state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from paceline.protocol.coordinator.state import RunState

@@ -1,7 +1,5 @@
 """End a run in order: one worker saves the final weights, the shards save their sparse tables, and servers exit."""
 
-from __future__ import annotations
-
 import contextlib
 
 from paceline.errors import WorkerLost

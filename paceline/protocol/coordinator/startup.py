@@ -1,7 +1,5 @@
 """Bring workers into a run, at its start or later: registration, shard set-up and the initial weights."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The settings and state that the coordinator's collaborators share."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Literal

@@ -1,7 +1,5 @@
 """The running phase: add and retire workers, route their messages, and take checkpoints between updates."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -4,8 +4,6 @@ The workers pass two barriers. After the first, no update follows, and they load
 state. After the second, nobody needs the phase any more. The coordinator forgets it, and start-up begins again.
 """
 
-from __future__ import annotations
-
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, SendTo, broadcast, notice
 from paceline.protocol.backends.initial_weights import InitialWeights

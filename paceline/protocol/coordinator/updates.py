@@ -14,8 +14,6 @@ An *edit* is a change that a script makes to the weights or optimizer state outs
 that statement, but it must take effect only once: to *resolve* an edit is to apply the first copy and drop the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ A *node* is one `paceline run` or `paceline join`, whose agent starts some of th
 all ranks. A node whose link drops keeps its place for `reconnect_s`, and the attempt only pauses.
 """
 
-from __future__ import annotations
-
 import signal
 from dataclasses import dataclass
 from typing import Literal

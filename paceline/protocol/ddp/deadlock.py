@@ -1,7 +1,5 @@
 """Notice that all ranks wait for each other in calls that cannot meet, such as those of different process groups."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

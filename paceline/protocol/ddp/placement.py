@@ -1,7 +1,5 @@
 """Decide which ranks each node of `--ddp` gets, so that a rank finds the files that it has written before."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from paceline.errors import NoPlace

@@ -1,7 +1,5 @@
 """The keys and values behind the ranks' `torch.distributed.Store`."""
 
-from __future__ import annotations
-
 from paceline.protocol.messages.ddp import StoreReply, StoreRequest
 
 

@@ -23,8 +23,6 @@ Two events show this:
   abandoned.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

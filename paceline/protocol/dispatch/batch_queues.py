@@ -6,8 +6,6 @@ ranges if it is made of returned examples. A *round* is one batch for each worke
 synchronous step.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Detect workers that load their own data but train on identical batches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from paceline.protocol import messages as m

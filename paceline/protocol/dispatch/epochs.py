@@ -1,7 +1,5 @@
 """Connect the batch dispatcher to the wire protocol, and check that all workers use the same sample order."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The hub of a range of `machines`, which restarts the run when it loses a machine or takes one in."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from paceline.errors import MachinesChanged, PacelineError, ServerLost, TooFewMachines, WayTooLarge, WrongWay
@@ -12,13 +10,13 @@ from paceline.protocol.coordinator.regrouping import Change
 from paceline.protocol.hub.hub import STAGE_ABSENT, Hub, HubAction, Remember
 from paceline.protocol.membership.arrivals import Timing, gain
 from paceline.protocol.membership.elastic import ElasticPool, count_of
-from paceline.protocol.membership.machines import M
+from paceline.protocol.membership.machines import PoolMember
 
 OTHER_WAY = WayTooLarge | WrongWay
 """After these errors, the same machines start again in another way."""
 
 
-class ElasticHub(Hub[M]):
+class ElasticHub[M: PoolMember](Hub[M]):
     """Asks the coordinator for the checkpoint before a change, and leaves a `Handover` for the next server 0.
 
     Attributes:

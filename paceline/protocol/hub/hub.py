@@ -4,11 +4,8 @@ The pool decides who belongs together. The hub adds what depends on the run: the
 end of a group is a restart. `runtime/server/machine_hub.py` drives it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Generic
 
 from paceline.errors import PacelineError
 from paceline.protocol import messages as m
@@ -17,7 +14,7 @@ from paceline.protocol.completion import events
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.manifest import stage_file
 from paceline.protocol.membership.elastic import Handover
-from paceline.protocol.membership.machines import Dissolve, Form, M, MachinePool, StandIn, in_device_order
+from paceline.protocol.membership.machines import Dissolve, Form, MachinePool, PoolMember, StandIn, in_device_order
 from paceline.protocol.status import Status
 
 RESTART = "RestartRequired"
@@ -29,7 +26,7 @@ STAGE_ABSENT = "the newest checkpoint is partly on the disk of a machine that ha
 
 
 @dataclass(frozen=True)
-class Tell(Generic[M]):
+class Tell[M: PoolMember]:
     """Send `message` to a machine, if it is connected."""
 
     machine: M
@@ -37,7 +34,7 @@ class Tell(Generic[M]):
 
 
 @dataclass(frozen=True)
-class Connect(Generic[M]):
+class Connect[M: PoolMember]:
     """Start a new group's streams, and send its rosters. With `has_tunnel`, connect its leader to the coordinator."""
 
     group: list[M]
@@ -45,14 +42,14 @@ class Connect(Generic[M]):
 
 
 @dataclass(frozen=True)
-class CloseTunnel(Generic[M]):
+class CloseTunnel[M: PoolMember]:
     """End this leader's connection to the coordinator. Call `on_worker_gone` once that has read the rest."""
 
     leader: M
 
 
 @dataclass(frozen=True)
-class HangUp(Generic[M]):
+class HangUp[M: PoolMember]:
     """Close a silent machine's link, and call `on_closed`."""
 
     machine: M
@@ -65,11 +62,11 @@ class Remember:
     handover: Handover
 
 
-HubAction = Tell[M] | Connect[M] | CloseTunnel[M] | HangUp[M] | Remember | Action
+type HubAction[M: PoolMember] = Tell[M] | Connect[M] | CloseTunnel[M] | HangUp[M] | Remember | Action
 """The coordinator's own actions go to its driver."""
 
 
-class Hub(Generic[M]):
+class Hub[M: PoolMember]:
     """Each method returns the actions to carry out, in order. Call `decide` and `check_silence` on timers.
 
     Args:

@@ -1,7 +1,5 @@
 """Decide when a server may exit. The launcher then writes the summary, which needs every worker's last events."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Mapping
 

@@ -3,8 +3,6 @@
 Each process answers signals as any machine does. A killed one is replaced, which restarts the run if it was needed.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from dataclasses import dataclass

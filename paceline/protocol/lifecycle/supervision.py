@@ -1,7 +1,5 @@
 """The launcher's decisions about its child processes: whom it tells, replaces or kills, and how the run has ended."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from enum import Enum

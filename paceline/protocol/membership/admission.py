@@ -1,7 +1,5 @@
 """Assign slots to external workers, which join a run instead of being launched with it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Decide whether a restart that adds machines to a running group pays for itself."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -4,14 +4,12 @@ A group never changes while it trains. Each change is a restart of the run, acro
 server 0 whom to expect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from paceline.protocol.membership.machines import RETURN_S, Dissolve, M, MachinePool, PoolMember, in_device_order
+from paceline.protocol.membership.machines import RETURN_S, Dissolve, MachinePool, PoolMember, in_device_order
 from paceline.protocol.status import Status
 
 GATHER_S = 10.0
@@ -56,7 +54,7 @@ def names_of(machines: Sequence[PoolMember]) -> str:
 
 
 @dataclass(kw_only=True)
-class ElasticPool(MachinePool[M]):
+class ElasticPool[M: PoolMember](MachinePool[M]):
     """Forms the run's only worker from `fewest` to `size` machines.
 
     Attributes:

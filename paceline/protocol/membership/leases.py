@@ -1,7 +1,5 @@
 """Failure detection with leases. An *incarnation* numbers the successive connections that hold the same rank."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

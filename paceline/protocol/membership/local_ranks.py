@@ -1,7 +1,5 @@
 """Number the worker processes within each host, so that each can take its own device."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection
 

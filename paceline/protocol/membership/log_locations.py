@@ -1,7 +1,5 @@
 """Name the log of a process, for use in error messages."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

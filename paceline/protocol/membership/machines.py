@@ -5,11 +5,9 @@ checkpoint. A machine that joins during the pause does that at once, because its
 already waiting first gives the missing machine time to return.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from paceline.protocol.messages.machines import MachineHello, Roster
 from paceline.protocol.status import Status
@@ -86,31 +84,28 @@ class PoolMember:
         return self.is_missing and (self.is_joined or self.is_silent)
 
 
-M = TypeVar("M", bound=PoolMember)
-
-
-def in_device_order(machines: list[M]) -> list[M]:
+def in_device_order[M: PoolMember](machines: list[M]) -> list[M]:
     """Sort the devices of each join within the places that they have. They share a disk, and so their stage files."""
     ordered = sorted(machines, key=lambda each: each.device_index)
     by_join = {each.join: [other for other in ordered if other.join == each.join] for each in machines}
     return [by_join[each.join].pop(0) for each in machines]
 
 
-def _by_host(machines: list[M]) -> list[M]:
+def _by_host[M: PoolMember](machines: list[M]) -> list[M]:
     """Make neighbours of the machines of each host, and of each join. The first machine's come first."""
     hosts, joins = [each.hello.host for each in machines], [each.join for each in machines]
     return sorted(machines, key=lambda each: (hosts.index(each.hello.host), joins.index(each.join), each.device_index))
 
 
 @dataclass(frozen=True)
-class Form(Generic[M]):
+class Form[M: PoolMember]:
     """Make these machines a worker, in this order unless their stage files need another, and call `form`."""
 
     machines: list[M]
 
 
 @dataclass(frozen=True)
-class Dissolve(Generic[M]):
+class Dissolve[M: PoolMember]:
     """End this group's worker, and call `remove` unless the whole run ends. The `successors` take the free places."""
 
     group: list[M]
@@ -119,14 +114,14 @@ class Dissolve(Generic[M]):
 
 
 @dataclass(frozen=True)
-class StandIn(Generic[M]):
+class StandIn[M: PoolMember]:
     """Tell a machine that it has the place of an idle one."""
 
     machine: M
 
 
 @dataclass
-class MachinePool(Generic[M]):
+class MachinePool[M: PoolMember]:
     """A run's machines. After each change and on a timer, carry out `decide` until it returns None.
 
     Attributes:

@@ -1,7 +1,5 @@
 """The summaries by which workers are compared. Most travel inside other messages; see `protocol/agreement/`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Messages of `preset = "auto"` and `codec = "adaptive"`: the link probe, workers' timings, and the choices."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from paceline.protocol.messages.base import Message

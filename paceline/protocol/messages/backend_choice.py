@@ -1,7 +1,5 @@
 """Messages that choose the backend of a job without `via`, before its workers register."""
 
-from __future__ import annotations
-
 from paceline.protocol.messages.base import Message
 
 

@@ -1,7 +1,5 @@
 """The base class of wire messages."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

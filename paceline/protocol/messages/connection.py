@@ -1,7 +1,5 @@
 """Connection-level messages: the handshake, heartbeats, and remote access to the run folder."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from msgspec import field

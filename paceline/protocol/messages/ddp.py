@@ -4,8 +4,6 @@ An agent and the hub each send their whole state, and send it again after a reco
 message matters. The ranks use the links of `machines.py`, and their messages to the hub travel under the topics here.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct, field

@@ -1,7 +1,5 @@
 """Messages from a worker to the coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct, field

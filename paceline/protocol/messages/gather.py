@@ -1,7 +1,5 @@
 """An all-gather of small values, such as metrics and decisions, through the coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.protocol.messages.base import Message

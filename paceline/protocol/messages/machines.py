@@ -1,7 +1,5 @@
 """Messages between the machines that form a worker, and server 0, where they meet."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from paceline.protocol.messages.base import Message

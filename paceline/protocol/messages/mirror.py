@@ -1,7 +1,5 @@
 """The messages with which a joined machine copies the run's checkpoints, on a connection of their own."""
 
-from __future__ import annotations
-
 from msgspec import field
 
 from paceline.parallel.findings import Verdict

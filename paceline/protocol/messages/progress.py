@@ -1,7 +1,5 @@
 """Worker state on its way to a restarted or late worker. The coordinator stores and forwards it without decoding it."""
 
-from __future__ import annotations
-
 from paceline.protocol.messages.base import Message
 
 

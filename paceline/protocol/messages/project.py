@@ -1,7 +1,5 @@
 """The messages with which a machine fetches the project and compares libraries, before it joins."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from paceline.protocol.messages.base import Message

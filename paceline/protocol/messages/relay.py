@@ -1,7 +1,5 @@
 """Connections that server 0 relays, and tensors that servers add up without updating weights with them."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import field

@@ -1,7 +1,5 @@
 """The coordinator's commands to the shards, and their replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct, field

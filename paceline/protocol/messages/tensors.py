@@ -1,7 +1,5 @@
 """Messages that carry tensors between workers and shards: gradients, weights, sparse rows and model edits."""
 
-from __future__ import annotations
-
 from paceline.model.spec import StateEntry
 from paceline.protocol.messages.base import Message
 

@@ -1,7 +1,5 @@
 """Messages from the coordinator to a worker."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from paceline.protocol.messages.base import Message

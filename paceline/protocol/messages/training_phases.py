@@ -1,7 +1,5 @@
 """Messages that end one training phase of a run, so that the workers can register another model or optimizer."""
 
-from __future__ import annotations
-
 from paceline.protocol.messages.agreement import Span
 from paceline.protocol.messages.base import Message
 

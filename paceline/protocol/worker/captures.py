@@ -1,15 +1,9 @@
 """Hand a worker's share of a checkpoint from the training loop, which captures it, to the thread that writes it."""
 
-from __future__ import annotations
-
-from typing import Generic, TypeVar
-
 from paceline.protocol import messages as m
 
-Capture = TypeVar("Capture")
 
-
-class CaptureSlot(Generic[Capture]):
+class CaptureSlot[Capture]:
     """Holds the newest complete capture for the checkpoint that is `due`.
 
     While a checkpoint is due, the training loop builds a capture at each batch, and then calls `offer`. The command to

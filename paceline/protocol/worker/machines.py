@@ -4,8 +4,6 @@ The coordinator has no other worker to consider, so it accepts every step. The l
 must arrive at a fixed step: a checkpoint, or the stop that the script has asked for.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from paceline.protocol import messages as m

@@ -5,11 +5,9 @@ simulator on virtual time. A worker that has timed out loses its in-flight batch
 repeats the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.errors import Stopped, StopRequested
 from paceline.protocol import messages as m
@@ -47,8 +45,7 @@ BATCH_REPLIES = (m.Batch, m.NoBatch, m.EpochOver)
 
 MAX_PREFETCH = 64
 
-Result = TypeVar("Result")
-Coroutine = Generator[Command, Any, Result]
+type Coroutine[Result] = Generator[Command, Any, Result]
 
 
 class CutShort(Stopped):
@@ -182,7 +179,7 @@ class WorkerProtocol:
 
     # Rejoining --------------------------------------------------------------------------------------------------------
 
-    def with_rejoin(self, request: Callable[[], Coroutine[Result]]) -> Coroutine[Result]:
+    def with_rejoin[Result](self, request: Callable[[], Coroutine[Result]]) -> Coroutine[Result]:
         """Make a request. Whenever this worker times out, rejoin and repeat it."""
         while True:
             try:

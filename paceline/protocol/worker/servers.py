@@ -1,7 +1,5 @@
 """The worker's protocol with parameter servers, as pure coroutines: join, push gradients and pull weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 

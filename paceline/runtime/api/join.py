@@ -1,7 +1,5 @@
 """`paceline.join()` and `paceline join`: add this process to a run as a worker."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """`paceline.launch()`: run a train function on several workers."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -103,7 +101,7 @@ def _took_command_line(folder: Path) -> bool:
     """Return whether a run began with the arguments of the process that launched it, rather than with `argv`."""
     try:
         command = json.loads((folder / "environment.json").read_bytes())["command"]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return False
     first = next(iter(replay(folder / "events" / "launcher.jsonl", ev.Job)), None)
     return first is not None and first.argv == _as_stored(command[1:])

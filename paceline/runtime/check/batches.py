@@ -1,7 +1,5 @@
 """Record batches without pickling, concatenate those of two workers, and replay them as a loader."""
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tell a real difference between two updates from rounding."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

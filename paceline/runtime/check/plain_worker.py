@@ -1,7 +1,5 @@
 """A worker that communicates with nobody, so that a train function runs as a plain PyTorch program."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
@@ -11,7 +9,7 @@ from torch.utils.data import DataLoader
 
 from paceline.job import Job
 from paceline.runtime.check.report import NotComparable
-from paceline.train.base_worker import BaseWorker, Kept
+from paceline.train.base_worker import BaseWorker
 from paceline.train.data.batch_size import resized
 from paceline.train.library_loop import LibraryLoop
 from paceline.train.sync_batch_norm import keep_local, sync_layers
@@ -84,7 +82,7 @@ class PlainWorker(BaseWorker):
     def steps(self, *bounds: int) -> Iterator[int]:
         return iter(range(*bounds))
 
-    def keep(self, name: str, thing: Kept) -> Kept:
+    def keep[Kept](self, name: str, thing: Kept) -> Kept:
         return thing
 
     def all_gather(

@@ -1,7 +1,5 @@
 """Read the objects given to `prepare` in the same way on the workers and in the reference process."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

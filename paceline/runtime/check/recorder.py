@@ -1,7 +1,5 @@
 """Record a real worker's batches, random states, gradients and weights, and end its script after a few steps."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ After each comparison the model takes the workers' weights, so that rounding doe
 optimizer's state stays its own.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging

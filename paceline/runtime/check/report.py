@@ -1,7 +1,5 @@
 """The result of a check, as text or JSON."""
 
-from __future__ import annotations
-
 import textwrap
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Launch the runs of a check in a scratch folder, and collect their findings."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib
@@ -210,7 +208,7 @@ class _Check:
         """Return the result of `compare`, or a finding if one of its runs fails."""
         try:
             return compare()
-        except (Interrupted, Suspended):
+        except Interrupted, Suspended:
             raise
         except PacelineError as error:
             advice = [part for part in error.fix.split("; ") if part and str(self._scratch) not in part]

@@ -1,7 +1,5 @@
 """The files in which a worker records its steps. Steps are numbered by the model version that they produce."""
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path

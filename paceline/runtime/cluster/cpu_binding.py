@@ -1,7 +1,5 @@
 """Find the cores of a job whose launcher has bound each rank to a part of them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Keep a joinable run's secrets in its folder, so that its invitation stays valid when it resumes."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

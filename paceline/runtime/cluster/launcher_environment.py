@@ -1,7 +1,5 @@
 """Read this process's rank from the environment variables of torchrun (also on Kubernetes), srun or mpirun."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,14 +1,12 @@
 """Let the ranks of an external launcher find the run that rank 0 started, through a TCPStore or by probing ports."""
 
-from __future__ import annotations
-
 import hmac
 import logging
 import time
 import zlib
 from collections.abc import Callable, MutableMapping
 from datetime import timedelta
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -31,8 +29,6 @@ RUN_GONE = (AddressError, AuthError, FrameError, RunOver)
 STORE_TIMEOUT_S = 60.0
 PROBE_S, LONGEST_PROBE_S = 1.0, 20.0
 """The timeout of a probe doubles with each attempt, between these limits."""
-
-Result = TypeVar("Result")
 
 
 class ServedRun(msgspec.Struct, frozen=True):
@@ -122,7 +118,7 @@ class PortRendezvous:
         for address in self._addresses:
             try:
                 transport.connect(address, self.token, self._timeout_s).close()
-            except (AddressError, AuthError):
+            except AddressError, AuthError:
                 continue
             return ServedRun(str(Invitation(address, self.token)))
         return None
@@ -144,7 +140,7 @@ def create(ranks: RankInfo, variables: MutableMapping[str, str], job: Job) -> Re
     return StoreRendezvous(ranks, secret, job) if ranks.port else PortRendezvous(ranks, secret, job)
 
 
-def wait(rendezvous: Rendezvous, enter: Callable[[ServedRun], Result], within_s: float) -> Result:
+def wait[Result](rendezvous: Rendezvous, enter: Callable[[ServedRun], Result], within_s: float) -> Result:
     """Poll for a run and `enter` it. Ended runs are skipped, since a new one may follow. Raises TimedOut."""
     until_s = time.monotonic() + within_s
     error: PacelineError | None = None

@@ -3,8 +3,6 @@
 Each attempt records its identity in the run folder, where the next one looks for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

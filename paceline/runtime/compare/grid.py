@@ -1,7 +1,5 @@
 """Expand a grid of settings into the methods of a comparison."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

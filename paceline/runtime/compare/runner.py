@@ -1,7 +1,5 @@
 """`paceline.compare()`: run each method in turn and report the results."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

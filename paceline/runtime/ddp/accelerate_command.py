@@ -1,7 +1,5 @@
 """Read an `accelerate launch` command and its config file, and let accelerate turn them into environment variables."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import os

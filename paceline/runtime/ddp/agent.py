@@ -1,7 +1,5 @@
 """Start the ranks of one node with torchrun's environment, pass on their output, and report how they end."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Apply the job's `codec` to each DDP model of the program."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import sys

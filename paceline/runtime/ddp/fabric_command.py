@@ -1,7 +1,5 @@
 """Read a `fabric run` command with Lightning's own parser. That launcher sets a few variables, and calls torchrun."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.metadata
 import importlib.util

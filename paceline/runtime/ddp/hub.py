@@ -1,7 +1,5 @@
 """The listener of a `--ddp` run: it admits the nodes, introduces their ranks to each other, and relays between them."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import socket

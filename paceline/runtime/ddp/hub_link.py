@@ -1,7 +1,5 @@
 """An agent's connection to the hub, which it dials again whenever it drops."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

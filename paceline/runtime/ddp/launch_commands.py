@@ -4,8 +4,6 @@ paceline starts the ranks itself, so it never runs `torchrun`, `accelerate launc
 either keeps its meaning or raises an error that names it. A library is imported only for its own launcher.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

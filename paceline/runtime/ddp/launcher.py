@@ -1,7 +1,5 @@
 """`paceline run --ddp`, and `paceline join` to such a run."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import secrets

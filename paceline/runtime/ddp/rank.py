@@ -1,7 +1,5 @@
 """Inside the program: install the backend, and connect it to the other ranks when the program first needs it."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import math

@@ -1,7 +1,5 @@
 """The hub's side of the ranks' links: introduce them, relay their segments, and serve their store and reports."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Collection

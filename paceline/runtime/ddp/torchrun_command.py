@@ -3,8 +3,6 @@
 `accelerate launch` is a front end of torchrun, so `accelerate_command.py` builds on the definitions here.
 """
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence

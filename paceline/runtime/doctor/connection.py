@@ -1,7 +1,5 @@
 """Connect to a server as a worker would, and report each step. No request takes a slot or changes the run."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

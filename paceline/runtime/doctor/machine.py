@@ -1,7 +1,5 @@
 """Check what a run needs from this host. Only a PyTorch that cannot compute is a failure."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Start a launcher's processes, and carry out what `Supervision` decides about them."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import socket

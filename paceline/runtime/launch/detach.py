@@ -1,7 +1,5 @@
 """`--detach`: repeat this command in the background, where closing the terminal does not reach it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -3,8 +3,6 @@
 The command's own process trains nothing, because a machine's process replaces itself at a restart, and may become idle.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

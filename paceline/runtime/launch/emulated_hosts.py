@@ -1,7 +1,5 @@
 """Place each process in its own network namespace when the job sets `network`."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Run under torchrun, srun or mpirun: each process is a worker or one of its ranks. Rank 0 starts the servers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Find the root cause of a failed run from its processes' exit codes and event logs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from paceline.artifacts.checkpoints import checkpoint_folder

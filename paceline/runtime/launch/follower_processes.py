@@ -1,7 +1,5 @@
 """Start the followers of a worker that joined by itself, by running its command again on the same host."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

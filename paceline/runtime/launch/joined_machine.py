@@ -1,7 +1,5 @@
 """Join a served run as one of the `machines` that form a worker."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

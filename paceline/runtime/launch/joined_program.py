@@ -1,7 +1,5 @@
 """Join a run from the training process of its command."""
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

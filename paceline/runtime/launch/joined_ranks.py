@@ -18,8 +18,6 @@ Ranks that join one by one from separate machines (the `machines` setting) meet 
 uses only `share_spec`.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import hmac

@@ -1,7 +1,5 @@
 """Acquire a slot in a served run, and turn the running script into its worker."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

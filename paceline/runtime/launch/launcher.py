@@ -1,7 +1,5 @@
 """Open a run on this host, and drive `protocol/lifecycle/supervision.py` until its processes have ended."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -154,7 +152,7 @@ class Launcher:
         try:
             with self._stderr.without_blocking(), self._sigterm() if any(self.job.saves) else contextlib.nullcontext():
                 return self._run()
-        except (Suspended, Interrupted):
+        except Suspended, Interrupted:
             use_exit_codes()
             raise
 

@@ -1,7 +1,5 @@
 """The copies of the program that `paceline run` starts beside its servers."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import defaultdict

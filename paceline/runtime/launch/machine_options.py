@@ -1,7 +1,5 @@
 """The options of `join` and `run` that describe this machine."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`paceline join --mirror FOLDER`: keep a copy of the run folder, from which this machine can serve the run."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ Only `machines`, `workers` and `ddp` choose the mode, because each worker takes 
 are not part of a job's validation, since a stored run may have such settings, and must still open and resume.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from collections.abc import Iterator

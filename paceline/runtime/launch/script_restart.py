@@ -1,7 +1,5 @@
 """Run a joined worker's script again, so that it can enter a run that has resumed from a checkpoint."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import multiprocessing
@@ -9,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -44,8 +42,6 @@ from paceline.runtime.process.interpreter import REJOINING
 from paceline.split_worker.machines.group import MachineGroup
 
 logger = logging.getLogger(__name__)
-
-Result = TypeVar("Result")
 
 
 class RestartableJoin:
@@ -217,7 +213,7 @@ def wait_for_slot(invited: str, rank: int, wait_s: float, processes: int = 0) ->
     return _retry(lambda: acquire_slot(invited, rank, processes=processes), wait_s)
 
 
-def _retry(request: Callable[[], Result], wait_s: float) -> Result:
+def _retry[Result](request: Callable[[], Result], wait_s: float) -> Result:
     backoff = Backoff(wait_s)
     while True:
         try:

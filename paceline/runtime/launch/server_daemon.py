@@ -3,8 +3,6 @@
 The daemon lives as long as rank 0's parent process, so the run survives when torchrun restarts its workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -108,7 +106,7 @@ def start(
         control_socket.send(ours, msgspec.msgpack.encode(task))
         try:
             answer = msgspec.msgpack.decode(control_socket.receive(ours)[0], type=Answer)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ServerLost("the server daemon exited during start-up", "see its output above") from None
     if answer.run is None:
         raise by_name(answer.error)(answer.what, answer.fix)
@@ -123,7 +121,7 @@ def find() -> ServedRun | None:
             return (
                 msgspec.msgpack.decode(control_socket.receive(sock)[0], type=ServedRun) if _is_same_user(sock) else None
             )
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return None
 
 

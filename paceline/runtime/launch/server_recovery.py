@@ -1,7 +1,5 @@
 """Roll a run back to its last checkpoint after a server failure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from paceline.artifacts.checkpoints import checkpoint_folder

@@ -1,7 +1,5 @@
 """A temporary folder for a run's Unix sockets. A file lock marks it as in use, even across containers."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

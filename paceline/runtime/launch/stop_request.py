@@ -4,8 +4,6 @@ A file reaches a launcher in any thread, and on another host with the same stora
 A detached `paceline join` has no run folder, so its log stands for it, and it gets SIGTERM.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Run all workers and servers as threads of this process, for debugging and tests."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import shutil
@@ -157,7 +155,7 @@ class _Threads:
         """Wrap the script's exception, so that only the caller prints its traceback."""
         try:
             self._train(worker)
-        except (PacelineError, Stopped):
+        except PacelineError, Stopped:
             raise
         except BaseException as error:
             if isinstance(error, SystemExit) and not error.code:

@@ -1,7 +1,5 @@
 """Pass messages and file descriptors between the launcher and a child process over a private socket."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Sequence

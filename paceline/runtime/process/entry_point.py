@@ -3,8 +3,6 @@
 Its `ProcessSpec` arrives over the control socket. It exits when that socket closes, so it never outlives the launcher.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os
@@ -52,7 +50,7 @@ def main(control: socket.socket) -> int:
     control.set_inheritable(False)
     try:
         data, files = control_socket.receive(control)
-    except (EOFError, OSError):
+    except EOFError, OSError:
         return 1
     spec = msgspec.msgpack.decode(data, type=ProcessSpec)
     spec = msgspec.structs.replace(spec, listen_fd=files[0]) if files else spec

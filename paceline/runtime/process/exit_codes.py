@@ -1,7 +1,5 @@
 """Give a script that a signal has ended the exit code that schedulers expect."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from types import TracebackType

@@ -1,7 +1,5 @@
 """The launcher's client for the fork server, which is started once and reused by later runs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

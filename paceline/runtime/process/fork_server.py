@@ -1,7 +1,5 @@
 """A process that imports PyTorch once and forks workers and servers on request, which saves seconds for each."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

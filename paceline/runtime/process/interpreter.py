@@ -1,7 +1,5 @@
 """The command line and environment of a child Python interpreter."""
 
-from __future__ import annotations
-
 import os
 import site
 import subprocess

@@ -1,7 +1,5 @@
 """Connect a process that the local launcher has started to the other ranks of its worker."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

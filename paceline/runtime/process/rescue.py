@@ -1,7 +1,5 @@
 """Keep the weights of a joined worker that has lost its run for good."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import tempfile

@@ -1,7 +1,5 @@
 """A server's lifecycle, in its own process or in a thread of a worker."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

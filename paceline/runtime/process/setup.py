@@ -1,7 +1,5 @@
 """Process-wide settings: thread counts and exit."""
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """The start-up configuration of a worker or server process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The parts from which a session builds one rank of a split worker."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Start and stop child processes, and collect their output and exit status."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

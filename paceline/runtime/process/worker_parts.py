@@ -1,7 +1,5 @@
 """The parts from which a session builds a worker of one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -3,8 +3,6 @@
 It holds files instead of a pipe, because launchers such as `accelerate launch` pass no descriptors on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """What the copies of a command do in one run of `paceline check`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Find the program that the words of a command name on this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

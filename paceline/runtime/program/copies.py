@@ -1,7 +1,5 @@
 """Start the copies of a program on this host, and carry out what `JoinedDevices` decides about them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Count the GPUs that `paceline run` hides from a program, because Trainer's batch depends on them."""
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Carry a copy's output to its supervisor and its log, so that a full disk cannot make the program's `print` fail."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

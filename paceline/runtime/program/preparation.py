@@ -1,7 +1,5 @@
 """Prepare a process of a command that has imported PyTorch, and may or may not turn out to train."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

@@ -4,8 +4,6 @@ A copy on standby runs only the imports of installed libraries with which its sc
 code. The supervisor calls `request` before it starts the process, and `release` once the script may run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

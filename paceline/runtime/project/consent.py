@@ -1,7 +1,5 @@
 """Show a server's offer, and ask whether to fetch and run it. All text passes through `say`, which escapes it."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex
@@ -67,7 +65,7 @@ def _answer(question: str) -> str:
                 break
             line += byte
         is_echoed = sys.stdin.isatty() and line.endswith(b"\n")
-    except (OSError, TypeError, ValueError):  # Standard input is closed.
+    except OSError, TypeError, ValueError:  # Standard input is closed.
         pass
     if not is_echoed:
         say("")

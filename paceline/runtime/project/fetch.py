@@ -1,7 +1,5 @@
 """`join --fetch`: download the offered project into a new folder, which appears only once it is complete."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Find the files that git ignores. Where git cannot say, as outside a repository, its rules are applied here."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

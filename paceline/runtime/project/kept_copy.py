@@ -5,8 +5,6 @@ shared lock on its copy. A run with other files meanwhile gets a second copy, so
 A join that is started again, and a command that is typed again after a crash, return to the copy that they had.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

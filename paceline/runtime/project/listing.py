@@ -1,7 +1,5 @@
 """Choose the files of a project that may travel, and note why each of the others stays home."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

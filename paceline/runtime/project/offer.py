@@ -1,7 +1,5 @@
 """`--offer-project`: the launcher lists the project once, and server 0 sends only what that list describes."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Iterator
@@ -83,7 +81,7 @@ def offered_paths(folder: Path) -> list[str]:
 def _load(folder: Path) -> Listing | None:
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=Listing)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, msgspec.DecodeError) as error:
         raise JobError(f"cannot read {folder / FILE}: {error}", "remove it to list the project anew") from None

@@ -1,7 +1,5 @@
 """The limits of a project, and the names and contents that never travel."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ If the user deletes such a file there, the host's next run must not find it eith
 the host, such as a rank's part of a checkpoint, stays. In both functions, `first_machine` is as for `host_environ.ask`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -36,7 +34,7 @@ def deleted_on_first_machine(folder: Path, first_machine: str) -> list[str]:
     """Return the recorded paths that the first machine no longer has. Raises OSError."""
     try:
         recorded = [path for path in json.loads((folder / RECORD).read_bytes()) if os.path.lexists(folder / path)]
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return []
     gone = set(recorded) - set(host_environ.ask(first_machine, {"paths": recorded})["paths"])
     return [path for path in recorded if path in gone and os.path.dirname(path) not in gone]

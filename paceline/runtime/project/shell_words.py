@@ -1,7 +1,5 @@
 """Find the variables that a command's shell scripts may read. Unlike Python, a shell cannot ask for them later."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

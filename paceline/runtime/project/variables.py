@@ -1,7 +1,5 @@
 """Sort environment variables into the program's settings, secrets, and those that describe one machine."""
 
-from __future__ import annotations
-
 import os
 import re
 from enum import Enum, auto

@@ -3,8 +3,6 @@
 The agreement checks compare imported modules at `prepare`. A program that lacks a library never gets that far.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -3,8 +3,6 @@
 Workers do not run the `__main__` block, but must see its effects. A model that was modified there raises an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import io

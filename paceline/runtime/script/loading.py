@@ -4,8 +4,6 @@ As in multiprocessing, the script becomes the main module under the name `__mp_m
 and its classes can be unpickled. A script without that guard runs up to its call of `launch()`.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import importlib.util
@@ -57,7 +55,7 @@ class Script(msgspec.Struct, frozen=True):
             return self.path
         try:
             found = importlib.util.find_spec(self.package or self.module)
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             return ""
         return found.origin or "" if found is not None else ""
 

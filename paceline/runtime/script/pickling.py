@@ -1,7 +1,5 @@
 """Pickle closures and notebook functions by value. These pickles pass only over the private control socket."""
 
-from __future__ import annotations
-
 import functools
 import io
 import pickle

@@ -1,7 +1,5 @@
 """Inspect a script's syntax tree, so that the launcher need not run it."""
 
-from __future__ import annotations
-
 import ast
 import symtable
 import sys
@@ -117,7 +115,7 @@ def _globals_read(table: symtable.SymbolTable) -> Iterator[str]:
 def _parse(path: str) -> ast.Module:
     try:
         return ast.parse(Path(path).read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return ast.Module([], [])  # Loading the script will report the error.
 
 

@@ -1,7 +1,5 @@
 """Server 0 joins the connections of processes that cannot reach each other (see `exchange/client/routes.py`)."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

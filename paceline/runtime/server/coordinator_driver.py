@@ -1,7 +1,5 @@
 """Feed network events to the coordinator's state machine on server 0, and execute its outputs."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Write a server's load, traffic and memory use to its event log, for the run's display and reports."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Server 0's side of `machines`: drive `protocol/hub/` on the machines' links, and relay between them."""
 
-from __future__ import annotations
-
 import functools
 import secrets
 import socket
@@ -25,7 +23,7 @@ from paceline.protocol.hub.elastic_hub import ElasticHub
 from paceline.protocol.hub.hub import CloseTunnel, Connect, HangUp, Hub, HubAction, Remember, Tell
 from paceline.protocol.machine_stream import MachineStream
 from paceline.protocol.membership.elastic import GRACE_LEASES, ElasticPool, Handover
-from paceline.protocol.membership.machines import M, MachinePool
+from paceline.protocol.membership.machines import MachinePool, PoolMember
 from paceline.protocol.status import Status
 from paceline.runtime.server.connection_relay import RelayNotices
 from paceline.runtime.server.coordinator_driver import CoordinatorDriver
@@ -35,7 +33,9 @@ DECIDE_S = 1.0
 """The pool's timeouts must not wait for a long lease."""
 
 
-def hub_of(job: Job, coordinator: Coordinator, host: str, session: str, handover: Handover, now_s: float) -> Hub[M]:
+def hub_of[M: PoolMember](
+    job: Job, coordinator: Coordinator, host: str, session: str, handover: Handover, now_s: float
+) -> Hub[M]:
     """Return the hub with which a server 0 of this job begins on `host`."""
     needs_writer = bool(job.command)
     uses_tunnel = job.backend.uses_tunnel

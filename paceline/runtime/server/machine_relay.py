@@ -1,7 +1,5 @@
 """The serving machine's end of `MachineLinks`, for the machines of a worker and for the ranks of `--ddp`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

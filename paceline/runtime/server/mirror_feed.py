@@ -1,7 +1,5 @@
 """Serve the run's checkpoints to the machines that mirror them. `protocol/completion/` chooses the offers."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable
@@ -68,7 +66,7 @@ class MirrorFeed:
         try:
             for name in self._names(action.number) if action.number >= 0 else ():
                 mirror.files[name] = (self._folder / name).open("rb")
-        except (OSError, SaveError):  # It is being pruned, so a newer one follows.
+        except OSError, SaveError:  # It is being pruned, so a newer one follows.
             mirror.close_files()
         sizes = {name: os.fstat(file.fileno()).st_size for name, file in mirror.files.items()}
         number = action.number if sizes else -1

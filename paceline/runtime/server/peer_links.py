@@ -7,8 +7,6 @@ A *member* is a role and an index, such as `("worker", 3)`. Its *incarnation* in
 replaced by a new process. A member may open further links, called *lanes*, to transfer tensors in parallel.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Every other server opens this connection when it starts. It carries the coordina
 the weights, and the shard's answers. The server cannot continue without it.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

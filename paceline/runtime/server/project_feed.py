@@ -1,7 +1,5 @@
 """Serve the offered project and the versions of this machine's libraries to machines that are about to join."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import queue

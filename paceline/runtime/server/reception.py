@@ -1,7 +1,5 @@
 """Answer the processes that want to enter a run: give them a slot, take them back, or name their leader."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ run's workers and servers send `Hello`, which gives them a `peer`. Others ask fo
 A FrameError closes only the link on which it occurs. Any other error fails the run.
 """
 
-from __future__ import annotations
-
 import time
 
 from paceline import __version__

@@ -12,8 +12,6 @@ A process at the other end of a link is a *member*, such as `("worker", 3)`. Its
 reconnects or is replaced. It may open several links, called *lanes*, to transfer tensors in parallel.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Apply the decisions of a shard's state machine to its tensors: stage gradients, update and send weights."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

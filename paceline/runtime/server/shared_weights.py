@@ -1,7 +1,5 @@
 """Keep a shard's weights in shared memory, so that local workers read them without a socket."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

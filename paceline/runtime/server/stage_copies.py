@@ -1,7 +1,5 @@
 """Carry stage files between a pooled worker's machines and the run folder. `protocol/completion/` chooses them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Publish the run's status from server 0 whenever it has changed: in its log, and to the processes that have joined."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from paceline.artifacts.events.event_log import EventLog

@@ -1,7 +1,5 @@
 """The process on a host that runs `paceline join`, and gives it a port that leads to the run."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import select

@@ -1,7 +1,5 @@
 """Derive a job's number of machines or workers from its `hosts`, and check a number that the user has given."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from paceline import job as jobs

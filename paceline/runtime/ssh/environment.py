@@ -1,7 +1,5 @@
 """Decide which of this machine's environment variables a host gets, at the start and when its program asks."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence

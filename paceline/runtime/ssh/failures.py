@@ -1,7 +1,5 @@
 """Explain why a host cannot take part: each error names the host, the cause and the fix."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ The login shell gets only the words `sh -s`, which mean the same in every shell.
 so only POSIX quoting applies to its paths.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

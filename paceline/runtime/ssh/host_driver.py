@@ -1,7 +1,5 @@
 """Serve one host for the life of the run: carry its connections, dial it again, and restart its join."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """One `paceline join` under an agent."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

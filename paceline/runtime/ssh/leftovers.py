@@ -4,8 +4,6 @@ An agent cannot tell a crash of the first machine from a dropped link, so it wai
 can: each `paceline run` there holds a lock while it lives, and a new one names those locks at its first login.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

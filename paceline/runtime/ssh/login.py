@@ -1,7 +1,5 @@
 """Log in to a host with the system's `ssh`, and wait until paceline is ready there."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

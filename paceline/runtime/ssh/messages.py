@@ -4,8 +4,6 @@ A session begins with lines of text: the host's *reports*, and then the first ma
 `Tunnel`, which carries the messages of `Control`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 REPORT = "paceline-ssh-report "

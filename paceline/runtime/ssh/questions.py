@@ -1,7 +1,5 @@
 """Answer a host's `host_environ.ask`: the value of a variable, or whether a file exists on the first machine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """All `hosts` of a run, as its launcher sees them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -7,8 +7,6 @@ agent, through a Unix socket that only this user can reach.
 Only the first login has the further arguments, which are those of `leftovers.end_agents`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

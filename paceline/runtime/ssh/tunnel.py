@@ -1,7 +1,5 @@
 """Carry many connections, and the messages of `Control`, over the two pipes of one ssh session."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools
@@ -224,7 +222,7 @@ class Tunnel:
                     messages.append(_CONTROL.decode(payload))
                 else:
                     self._on_frame(kind, number, payload)
-            except (msgspec.DecodeError, struct.error):
+            except msgspec.DecodeError, struct.error:
                 raise Dropped("it has carried a damaged message") from None
         return messages
 

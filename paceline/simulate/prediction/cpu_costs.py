@@ -1,7 +1,5 @@
 """The CPU time that each part of a step needs, according to a hardware profile."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

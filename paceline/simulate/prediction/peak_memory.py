@@ -1,7 +1,5 @@
 """The peak resident memory of a worker and of a server process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from paceline.costs.hardware import Profile, Serving

@@ -1,7 +1,5 @@
 """Record predictions in a run's event log, and in a history file that all runs share."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@ phase, chunks pass through workers, links and servers as through a pipeline. Wor
 are limited by the busiest resource instead: a server, a link or the host's cores.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import harmonic_mean, mean
 

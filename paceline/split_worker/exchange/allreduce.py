@@ -4,8 +4,6 @@ Every rank runs the unsplit all-reduce on its own shards, in a group of its own.
 concerns the whole model: whether a sum has succeeded, whether the script has made edits, and the clipping norm.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from concurrent import futures

@@ -1,7 +1,5 @@
 """Save and restore a split model in the checkpoints of an unsplit one. Only the leader reads and writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 
 from torch import Tensor

@@ -1,10 +1,8 @@
 """The command loop by which a worker's leader, the only rank that talks to the coordinator, drives the other ranks."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -12,8 +10,6 @@ from paceline.errors import PacelineError, ScriptError, Stopped, TrainError, Wor
 from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol.worker.requests import CutShort, LeaseExpired
-
-Result = TypeVar("Result")
 
 SIGNALS: dict[str, type[BaseException]] = {
     cls.__name__: cls for cls in (LeaseExpired, Stopped, CutShort, KeyboardInterrupt)
@@ -36,7 +32,7 @@ class Commands:
         self._one_way: set[str] = set()
         self._shared: dict[str, tuple[Callable[[], Any], Callable[[Any], object]]] = {}
 
-    def register(self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
+    def register[Result](self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
         """Define a command. All ranks call this.
 
         Returns:
@@ -46,7 +42,7 @@ class Commands:
         self._handlers[name] = handler
         return functools.partial(self._command, name)
 
-    def register_one_way(self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
+    def register_one_way[Result](self, name: str, handler: Callable[..., Result]) -> Callable[..., list[Result]]:
         """Like `register`, but the leader does not wait. It gets only its own result, and an error ends the worker."""
         self._one_way.add(name)
         return self.register(name, handler)
@@ -55,7 +51,7 @@ class Commands:
         """After each `lead`, pass the plain data that the leader's `read` returns to each follower's `write`."""
         self._shared[name] = read, write
 
-    def lead(self, function: Callable[[], Result], kind: Any = Any, name: str = "") -> Result:
+    def lead[Result](self, function: Callable[[], Result], kind: Any = Any, name: str = "") -> Result:
         """Run `function` on the leader while the followers serve its commands. All ranks get its result or its error.
 
         Args:
@@ -78,7 +74,7 @@ class Commands:
         self._finish(name, encoded, None)
         return result
 
-    def agree(self, name: str, function: Callable[[], Result]) -> list[Result]:
+    def agree[Result](self, name: str, function: Callable[[], Result]) -> list[Result]:
         """Run `function` on every rank that calls this, which all must. Return all results, or raise on all ranks."""
         result, error = None, None
         try:

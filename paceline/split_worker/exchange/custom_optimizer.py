@@ -1,7 +1,5 @@
 """Step the script's own custom optimizer on ranks that hold whole tensors, as machines and pipeline stages do."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Hash and read the frozen weights of a split model, and find them in the pretrained model's files."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """The leader's file-backed copy of the whole model, through which a split worker looks unsplit to an exchange."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 

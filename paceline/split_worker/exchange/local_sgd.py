@@ -1,7 +1,5 @@
 """Local SGD for a split worker: the ranks step their shards, and the leader's copy catches up for each exchange."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

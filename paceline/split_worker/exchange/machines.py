@@ -13,8 +13,6 @@ A resumed run starts the script from the top, and *replays* it up to the checkpo
 checkpoint is loaded twice: in `join`, and again in `finish_replay`, because the replayed code may edit the weights.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Decide whether the ranks of a split worker step its optimizers, or the servers do."""
 
-from __future__ import annotations
-
 import math
 
 from paceline.costs.units import Bytes

@@ -24,8 +24,6 @@ in-place writes. A write through one of them is therefore reported to the other:
 The script's edits are found by *stamps*. A parameter's stamp is a tuple of its address and all of its write counters.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections import defaultdict

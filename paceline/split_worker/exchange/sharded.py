@@ -1,7 +1,5 @@
 """The tensor operations of a worker whose ranks step their own shards, so that no server holds the model."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

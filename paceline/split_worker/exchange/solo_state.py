@@ -1,7 +1,5 @@
 """Show the whole `optimizer.state` to one machine, which reads it without the others in order to save it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

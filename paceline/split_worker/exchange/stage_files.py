@@ -1,7 +1,5 @@
 """The checkpoints of `machines`: each machine saves and loads its own stage."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Show the script whole tensors in `optimizer.state`, as in one process, and pick up its edits."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections import defaultdict

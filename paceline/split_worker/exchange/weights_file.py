@@ -1,7 +1,5 @@
 """Write a split model's `model.safetensors`, one tensor at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any

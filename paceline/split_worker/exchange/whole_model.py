@@ -1,7 +1,5 @@
 """Let the leader read and write whole tensors of a split model, whichever ranks hold their elements."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 

@@ -1,13 +1,11 @@
 """The `Exchange` that every rank of a split worker calls. It runs one of the other exchanges on the leader."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from torch import Tensor, nn
@@ -44,8 +42,6 @@ from paceline.split_worker.exchange.stage_files import StageFiles
 from paceline.split_worker.exchange.state_view import StateView
 from paceline.split_worker.exchange.weights_file import WeightsFile
 from paceline.split_worker.exchange.whole_model import WholeModel
-
-Result = TypeVar("Result")
 
 Inspection = tuple[float, str | None]
 """A digest of a rank's hyperparameters, and the name of one of its gradients that is not finite."""
@@ -145,7 +141,7 @@ class SplitExchange(Exchange):
 
     # Running the inner exchange ---------------------------------------------------------------------------------------
 
-    def _lead(self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
+    def _lead[Result](self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
         """Call `function` on the leader, with the script's edits applied before it and the shards updated after it."""
 
         def synchronized() -> Result:
@@ -161,7 +157,7 @@ class SplitExchange(Exchange):
 
         return self._commands.lead(synchronized, kind, name)
 
-    def _load(self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
+    def _load[Result](self, name: str, function: Callable[[], Result], kind: Any = None) -> Result:
         """Like `_lead`, for a function that loads weights. A pipeline's stages then share the buffers they got."""
 
         def load() -> Result:

@@ -1,7 +1,5 @@
 """Compare the ranks of a split worker with each other, as the coordinator compares workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

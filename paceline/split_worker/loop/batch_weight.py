@@ -1,7 +1,5 @@
 """The weight with which an fsdp rank's gradient enters its worker's, which is needed during the backward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from paceline.errors import DataError

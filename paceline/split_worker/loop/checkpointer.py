@@ -8,8 +8,6 @@ If the ranks are machines whose number may change, the leader also copies its st
 that copy, `StepStarts` can write a checkpoint after another machine was lost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

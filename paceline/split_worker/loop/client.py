@@ -1,17 +1,13 @@
 """A split worker's connection: the leader talks to the coordinator, and all ranks get the replies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from paceline.exchange.client.connection import Client
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Command, Coroutine
 from paceline.split_worker.exchange.commands import Commands
-
-Result = TypeVar("Result")
 
 REPLY = m.MESSAGES | None
 
@@ -37,7 +33,7 @@ class SplitClient(Client):
     def start(self, timeout_s: float, every_half_second: Callable[[], None]) -> None:
         self.commands.lead(lambda: Client.start(self, timeout_s, every_half_second), None, "connecting")
 
-    def run(self, coroutine: Coroutine[Result], execute: Callable[[Command], Any] | None = None) -> Result:
+    def run[Result](self, coroutine: Coroutine[Result], execute: Callable[[Command], Any] | None = None) -> Result:
         return self.commands.lead(lambda: Client.run(self, coroutine, execute), REPLY, "a request to the coordinator")
 
     def wait_for(self, *kinds: type[m.Message], others: bool = False, timeout_s: float | None = None) -> Any:

@@ -12,8 +12,6 @@ and calls `scale` or `clamp` in the second case. In a run of one worker, `SplitC
 `worker.clip_grad_norm_` and `worker.clip_grad_value_`, and PyTorch's functions use `immediate_clipping.py`.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ counts, so one of them is ahead in every group they share. If each is ahead in s
 branches. That holds for counts taken at any two moments, so a slow rank is never mistaken for a diverged one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

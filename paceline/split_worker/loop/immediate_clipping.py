@@ -9,8 +9,6 @@ With the job's `machines` setting, the ranks are separate machines, whose links 
 the computation, and each hold all weights and gradients. A shortcut then saves the round trip for the norm.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ A rank sees only its own examples, weights and gradients. The ranks pool these o
 and the tracking uses only the pooled values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, cast
 

@@ -1,10 +1,8 @@
 """What a split worker does for the loop of a library, such as Hugging Face's Trainer."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -21,8 +19,6 @@ from paceline.split_worker.loop.same_inputs import OFFER_BYTES
 from paceline.split_worker.loop.step import SplitStepper
 from paceline.train.context import WorkerContext
 from paceline.train.library_loop import RunLoop
-
-Result = TypeVar("Result")
 
 
 class SplitLoop(RunLoop):
@@ -119,7 +115,7 @@ class MachinesLoop(SplitLoop):
         super().expect_examples(examples)
         self._meetings.is_in_batch = examples is not None
 
-    def maybe_solo(self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
+    def maybe_solo[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
         return self._meetings.run(name, function, can_repeat)
 
     def align(self, batch: Any) -> Any:

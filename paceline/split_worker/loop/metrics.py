@@ -1,7 +1,5 @@
 """Average the logged values of a worker's fsdp ranks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any

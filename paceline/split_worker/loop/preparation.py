@@ -1,7 +1,5 @@
 """The work of `prepare` on a split worker: split the model, and shard the loader among the fsdp ranks."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import deque

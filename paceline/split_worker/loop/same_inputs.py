@@ -1,7 +1,5 @@
 """Keep the batches and random numbers of pipeline and tensor ranks identical, and check what the model receives."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import zlib

@@ -17,8 +17,6 @@ Inside `with worker.accumulate():`, the script calls `step()` for every micro-ba
 `.grad` into the optimizer's accumulation *window*.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ the optimizer state only change at the step's end. So the leader copies the rest
 step. That copy and its weights then make a checkpoint, from which the run repeats only that step.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

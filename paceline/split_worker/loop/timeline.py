@@ -4,8 +4,6 @@ A *span* is the start and end of one forward or backward computation of a pipeli
 its own. At a few sampled steps, `SplitStepper` has them gathered, and rank 0, the leader, logs them on one clock.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The running average of a split model's weights. Each rank averages its own shards."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The `Worker` that each rank of a split worker receives."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ decides when to report progress, and fetches what the *followers* need to enter 
 a function on the leader and returns its result on every rank. All ranks must therefore make the same calls.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -5,8 +5,6 @@ would have arrived. At 8 Mbit/s with a latency of 20 ms, two segments of 100 kB 
 120 ms and 220 ms: the second must wait for the first one's transfer, but their latencies overlap.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A machine's membership in its worker: wait for the other machines, and share failures and signals with them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

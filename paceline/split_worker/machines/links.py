@@ -14,8 +14,6 @@ then travel through its `post`.
   *siblings*. They talk to each other only through Unix sockets, and never through server 0.
 """
 
-from __future__ import annotations
-
 import functools
 import hmac
 import math

@@ -1,7 +1,5 @@
 """A rough figure for this machine's speed, by which server 0 chooses the leader before any script has run."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.parallel.trials import read_clock

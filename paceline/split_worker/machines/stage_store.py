@@ -1,7 +1,5 @@
 """Keep a machine's stage files on its own disk, and exchange them with server 0."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import queue

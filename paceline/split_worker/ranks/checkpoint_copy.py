@@ -1,7 +1,5 @@
 """Give followers on other hosts the checkpoint files that they read. The leader alone reads the model's files."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections import deque

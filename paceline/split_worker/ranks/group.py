@@ -1,7 +1,5 @@
 """Form the mesh of a multi-rank worker."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

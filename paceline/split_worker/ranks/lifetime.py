@@ -1,7 +1,5 @@
 """End a process that keeps running after another rank of its worker has failed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

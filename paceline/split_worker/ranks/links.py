@@ -3,8 +3,6 @@
 Collectives cannot carry this news, because a rank that needs it is usually blocked in another collective.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

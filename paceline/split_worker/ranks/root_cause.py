@@ -1,7 +1,5 @@
 """Find the error that failed a multi-rank worker, and pass it on to the coordinator."""
 
-from __future__ import annotations
-
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import PacelineError, TrainError, WorkerLost
 from paceline.exchange.client.connection import Client

@@ -1,7 +1,5 @@
 """Run the comparisons of one machine with the others, and report a difference as a finding."""
 
-from __future__ import annotations
-
 import functools
 from collections import deque
 from collections.abc import Callable, Sequence

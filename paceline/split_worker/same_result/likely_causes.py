@@ -4,8 +4,6 @@ Nothing here decides whether a result is wrong. It words the message of a check 
 machines need a closer watch.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -7,8 +7,6 @@ machine's inputs. That happens before the first update, and then at doubling int
 The trial covers a call of the model, or a library's whole loss, but not a loss that the script computes itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

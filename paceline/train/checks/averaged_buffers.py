@@ -1,7 +1,5 @@
 """Warn when workers average a buffer in which each has collected something from its own batch or its own weights."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable, Iterable, Iterator

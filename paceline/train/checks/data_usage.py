@@ -1,7 +1,5 @@
 """Warn about two data mistakes that would silently change the result: a bypassed loader, and unweighted padding."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Hash the first model inputs to detect workers that train on identical data."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Warn about a loop that begins a step before it draws a batch, because it cannot be resumed exactly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

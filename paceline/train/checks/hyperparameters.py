@@ -1,7 +1,5 @@
 """Record over which steps an optimizer's settings were constant, for `protocol/agreement/settings.py` to compare."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Iterator
 from typing import Any

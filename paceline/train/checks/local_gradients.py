@@ -4,8 +4,6 @@ A mask or a constant factor commutes with the average, and clipping by hand does
 from outside, and released scripts with a mask are right, so by default these are warnings.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

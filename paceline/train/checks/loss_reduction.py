@@ -1,7 +1,5 @@
 """Read from autograd's graph how a loss reduces its examples, and warn if the workers' average is not that loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Describe what this process runs, leaving out what may differ between machines: paths, line endings and devices."""
 
-from __future__ import annotations
-
 import codecs
 import functools
 import os

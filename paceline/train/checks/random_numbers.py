@@ -4,8 +4,6 @@
 permutation. Its dropout, noise and augmentation are then the same on all workers too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

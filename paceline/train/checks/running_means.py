@@ -4,8 +4,6 @@ The workers' average of such a buffer is one process's value, which does not hol
 operation that is not known to keep a mean counts against it.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Any
@@ -124,5 +122,5 @@ def _storage(tensor: Tensor) -> object:
     """Views share their kind, so that a write through `.data` reaches the buffer."""
     try:
         return tensor.untyped_storage()
-    except (RuntimeError, NotImplementedError):  # as inside torch.vmap
+    except RuntimeError, NotImplementedError:  # as inside torch.vmap
         return tensor

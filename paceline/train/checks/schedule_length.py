@@ -1,7 +1,5 @@
 """Warn about learning-rate schedules that are longer than a worker's number of steps."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any

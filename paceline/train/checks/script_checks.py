@@ -8,8 +8,6 @@ the `ScriptChecks`, calls the methods below in the order in which they are liste
 or tokens for which a gradient counts in the average, and a `Window` holds one optimizer's parameters and clip limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Warn if a worker that had no batch for a step has a counter or a running average of its own, which falls behind."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """With `patch_torch = false`, warn when a script does something that only a patch would make correct."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

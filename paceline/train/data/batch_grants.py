@@ -10,8 +10,6 @@ the epoch ends only when every grant is settled. A grant is settled in one of th
 This module only keeps the books. The loader and the `Stepper` send the messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from paceline.train.data.batch_history import Batch, BatchHistory

@@ -8,8 +8,6 @@ Hooks on the parameters only count the backward passes. `InFlightBatches`, which
 those counts before it adds a batch, makes a step or answers a question. Optimizers are identified by their index.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

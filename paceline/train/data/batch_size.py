@@ -1,7 +1,5 @@
 """Read and override the batch size of a DataLoader, for the job's `batch_size` setting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader

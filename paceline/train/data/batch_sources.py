@@ -3,8 +3,6 @@
 `source_choice.py` chooses among this one, `dispatched_source.py` and `strided_sources.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ by the size of its batches. That size is their number of examples, unless the sc
 the script or a library's loop may call `add_weight`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from typing import Any
 

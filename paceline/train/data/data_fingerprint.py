@@ -5,8 +5,6 @@ dataset's attributes and its files as they were. It cannot undo other effects of
 read examples compares what the dataset stores.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import copy

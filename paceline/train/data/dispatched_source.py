@@ -1,7 +1,5 @@
 """Load the examples that the coordinator's batch dispatcher assigns to this worker."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections import deque

@@ -4,8 +4,6 @@ That is possible if all processes read the same batches, as `machines` do. Worke
 random states, so their order comes from a common seed instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

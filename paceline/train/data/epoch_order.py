@@ -1,7 +1,5 @@
 """Compute an epoch's order of examples from the user's sampler, identically on every worker."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib
@@ -122,7 +120,7 @@ class Sampling:
         try:
             with IsolatedRng(seed), _unsharded(self.sampler, seed):
                 return len(self.sampler)  # type: ignore[arg-type]
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return None
 
     def is_endless(self, count: int, data: Any) -> bool:
@@ -173,7 +171,7 @@ def digest(data: Any) -> str:
     """
     try:
         return hashlib.blake2b(msgspec.msgpack.encode(data, enc_hook=_encodable), digest_size=16).hexdigest()
-    except (TypeError, ValueError, OverflowError, RuntimeError):  # the last for sparse tensors
+    except TypeError, ValueError, OverflowError, RuntimeError:  # the last for sparse tensors
         return ""
 
 

@@ -1,7 +1,5 @@
 """Repeat the shuffle of an interrupted epoch, for loaders that are resumed by skipping a number of batches."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Observe which backward passes reach an optimizer's parameters, and whether their gradients were reset or clipped."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Iterator

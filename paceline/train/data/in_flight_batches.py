@@ -16,8 +16,6 @@ A *pass* is one `for` loop over the loader here, unless it is called a backward 
    `leave_pass` however the loop ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -11,8 +11,6 @@ A worker that resumes or joins a run *replays* its script: its passes are empty 
 The global `pace` makes per-batch schedulers take `len(loader)` steps in an epoch, however many batches a worker gets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Keep DataLoader processes alive during preemption, because a worker needs one more batch to save a checkpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import multiprocessing.forkserver

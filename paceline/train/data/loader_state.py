@@ -4,8 +4,6 @@ Not every such state is complete: a shuffle buffer or the random numbers of an a
 bookmark therefore has the state from before a batch, and that batch's hash. It is used only if it yields that batch.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping

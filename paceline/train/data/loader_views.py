@@ -1,7 +1,5 @@
 """Show the script its own loader while paceline chooses the batches. All kinds of loops and workers share these."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ class. Only iteration and `len()` differ. They go to an `EpochIterator`, which y
 An assignment to an attribute also goes to the wrapped loader, so these classes store their own through `vars(self)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

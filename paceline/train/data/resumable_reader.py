@@ -11,8 +11,6 @@ For each `for batch in loader`, `EpochIterator` calls `begin_pass`, `open` and `
 further batch. A loop that must know its next batch early calls `draw_ahead` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

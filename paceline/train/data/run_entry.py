@@ -11,8 +11,6 @@ The prepared loader makes these calls. A worker that resumes from a checkpoint h
         for batch in loader:         # `before_pass`
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

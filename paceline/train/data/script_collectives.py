@@ -4,8 +4,6 @@ An epoch's last examples may not reach all workers, and the others would never e
 workers therefore get a *filler*: another worker's batch, which has no weight and adds no gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -115,5 +113,5 @@ def _count_collectives() -> int | None:
     try:
         groups: list[Any] = list(process_groups())
         return sum(operation_count(group) for group in groups)
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None

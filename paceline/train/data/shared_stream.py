@@ -1,7 +1,5 @@
 """Read a stream alike in several processes, so that each can keep its own turn of the batches."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from typing import Any

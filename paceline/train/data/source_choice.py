@@ -1,7 +1,5 @@
 """Choose how a loader is sharded."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping, Sized
 from typing import Any

@@ -1,7 +1,5 @@
 """Shard data that cannot be indexed: every worker reads the whole stream, and keeps its turns."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

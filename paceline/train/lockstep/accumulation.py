@@ -1,7 +1,5 @@
 """Observe whether a library's loop accumulates gradients, which decides how its micro-batches are weighted."""
 
-from __future__ import annotations
-
 from typing import Any
 
 PROBED_STEPS = 3

@@ -3,8 +3,6 @@
 As in a plain loop, both happen while the library waits for a batch, so its schedulers and callbacks have all run.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

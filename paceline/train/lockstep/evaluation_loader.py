@@ -1,7 +1,5 @@
 """Divide the batches of an evaluation among the workers. Each batch is one that a single process would compute."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

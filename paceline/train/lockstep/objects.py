@@ -1,7 +1,5 @@
 """Encode the values of a library's collectives without pickle, with which one worker could run code on the others."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys

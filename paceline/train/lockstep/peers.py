@@ -1,7 +1,5 @@
 """Exchange values, tensors and files among the processes that divide the data, through `worker.all_gather`."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -4,8 +4,6 @@ A backend over paceline's own links provides the group, so it needs no further p
 default group, such as the ranks of a pipeline, the public functions of `torch.distributed` are redirected instead.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

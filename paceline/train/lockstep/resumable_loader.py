@@ -13,8 +13,6 @@ shuffle again. If the saved run had drawn 50 batches of epoch 3, `LoopCheckpoint
 A library that resumes from its own files calls `seek` too, and then sets `skipped`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keep the workers of a library's training loop at the same step, and weight their micro-batches."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

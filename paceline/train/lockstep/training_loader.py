@@ -13,8 +13,6 @@ one epoch at a time. The libraries get its subclass `ShardedLoader` from `resuma
 - A *pass* is one iteration over the loader. A *peek* is a pass that trains nothing, as in `next(iter(loader))`.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import deque

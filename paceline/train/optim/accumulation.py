@@ -1,7 +1,5 @@
 """The accumulated gradients and clipping limits of an optimizer's next step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """Call the extra methods of a custom optimizer, such as `train()` and `eval()`, where that keeps workers consistent."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Record a script's clipping calls, which take effect on the averaged gradient at the next step."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """`Worker.average_gradients`: give every worker the averaged gradient before the step, through the coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

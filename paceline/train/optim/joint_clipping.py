@@ -5,8 +5,6 @@ Every worker then scales its remaining gradients by the same factor, which scale
 `SplitJointClip` is the variant for a model that is split over several processes, called ranks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol

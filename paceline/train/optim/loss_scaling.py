@@ -4,8 +4,6 @@ A backward pass starts from the scaled loss, and each gradient is unscaled befor
 accumulation and gradients that are sent during backward therefore never see the scale.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence

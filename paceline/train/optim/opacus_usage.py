@@ -1,7 +1,5 @@
 """Detect Opacus in an ordinary run, where its ε does not hold."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Protect running statistics, such as batch norm's, which one non-finite batch would corrupt permanently."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

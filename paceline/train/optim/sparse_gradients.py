@@ -1,7 +1,5 @@
 """Collect and accumulate the gradients of sparse embedding tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -59,7 +57,7 @@ class SparseGradients:
         if not isinstance(ids, Tensor):
             try:
                 ids = torch.as_tensor(ids)
-            except (TypeError, ValueError, RuntimeError):
+            except TypeError, ValueError, RuntimeError:
                 raise ModelError(
                     f"prefetch of table {module.spec.name}: the function returned {type(ids).__name__} for a batch",
                     "return the batch's ids as a tensor or a list",

@@ -1,7 +1,5 @@
 """The optimizer and scheduler wrappers that `prepare` returns."""
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Surround the script's backward passes, for a worker's checks and for the gradient hooks of a split model."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

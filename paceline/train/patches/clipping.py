@@ -1,7 +1,5 @@
 """Make PyTorch's clipping functions clip a prepared model's averaged gradient, as they would in one process."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

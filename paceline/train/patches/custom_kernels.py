@@ -3,8 +3,6 @@
 The script gets these as stand-ins: tensor subclasses without memory, which only PyTorch's own operators can use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -4,8 +4,6 @@ Redirecting is safer than restoring backups: it survives a kill, and never undoe
 script that starts a thread or a command, whose writes cannot be redirected, gets backups of its model files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Temporary forward hooks, which observe a model's inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 

@@ -3,8 +3,6 @@
 A plain optimizer would train one worker alone. DDP would average the gradients twice, and synchronize every step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -3,8 +3,6 @@
 A hook on the model's output would miss loss terms that bypass it, such as a penalty on weights or hidden states.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -4,8 +4,6 @@ A program creates its output folder under a main-process guard, which only the f
 there without a guard, as it can on one disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

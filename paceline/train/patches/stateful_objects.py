@@ -3,8 +3,6 @@
 `__new__` is not patched, because CPython cannot restore an inherited `__new__`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Declare every patch of PyTorch, apply them for a process's first worker, and undo them when its last one leaves."""
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 import sys

@@ -1,7 +1,5 @@
 """Report uses of `.data` and `.numpy()`, through which a script can write without raising a version counter."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

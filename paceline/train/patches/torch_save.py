@@ -1,7 +1,5 @@
 """Make `torch.save` atomic, since all workers write the same file, and keep existing files while a script replays."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Show state that lives outside an object's `__dict__` as a dict: slots, class attributes and a function's closure."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable

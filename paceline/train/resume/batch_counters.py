@@ -6,8 +6,6 @@ had, and the outermost stand-in drops what comes of them. Whatever lies in betwe
 script, thereby advances as it did in the first run, and the loop's body runs for none of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -4,8 +4,6 @@ A resumed script lacks them, so they are described as plain data and built again
 the script itself are instantiated, and none of their code runs.
 """
 
-from __future__ import annotations
-
 import abc
 import argparse
 import ast

@@ -11,8 +11,6 @@ The coordinator, which is the part of server 0 that runs the training, takes a c
 The messages arrive in the thread of the client's event loop, at any point of the training loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -5,8 +5,6 @@ random generators. `Checkpointer` saves all of them in a checkpoint. `ProgressRe
 can use to the coordinator. `Replay` loads either kind. Checkpoints store the names, so they must not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

@@ -3,8 +3,6 @@
 All replayed epochs evaluate the checkpoint's weights. Left alone, a script would see no improvement, and stop early.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Mapping

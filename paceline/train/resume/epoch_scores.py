@@ -1,7 +1,5 @@
 """Record the script's counters and scores at each epoch, and put them back in a replayed one. See `EpochHistory`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Record which layers are frozen, because an entering worker skips the epochs that froze or unfroze them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import nn

@@ -4,8 +4,6 @@ A call of the save hook would write whole models at every checkpoint, and may up
 usually pickled, so it could not travel to another machine either.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Mapping

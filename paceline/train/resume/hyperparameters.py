@@ -1,7 +1,5 @@
 """Restore an optimizer's hyperparameters on resume, except those that the user has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Record the plain attributes of layers that the script changes after `prepare`, such as dropout's `p`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import NoneType
 from typing import Any

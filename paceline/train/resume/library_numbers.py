@@ -1,7 +1,5 @@
 """Save the counters of a library's objects that have no `state_dict`, such as a meter or an early stopper."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

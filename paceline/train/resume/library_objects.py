@@ -1,7 +1,5 @@
 """Decide which objects of installed libraries are training state, such as a running average of the weights."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

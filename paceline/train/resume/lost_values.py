@@ -3,8 +3,6 @@
 Most such variables are temporaries, which the loop assigns again before it reads them.
 """
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from paceline.errors import ResumeError

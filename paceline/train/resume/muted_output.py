@@ -3,8 +3,6 @@
 That code evaluates the checkpoint's weights, so its numbers would be false. Warnings and errors still appear.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Find the objects that a script's variables hold, directly or through other objects and containers."""
 
-from __future__ import annotations
-
 import argparse
 import enum
 import functools

@@ -1,7 +1,5 @@
 """The schedulers, loss scalers and averaged models of each worker's script, for checkpoints and checks."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import weakref

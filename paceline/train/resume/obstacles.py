@@ -1,7 +1,5 @@
 """Find, while a checkpoint is saved, what would stop a run that resumes from it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from torch.optim import Optimizer

@@ -1,7 +1,5 @@
 """Remember where a script looked at a batch before its loop, so that a replay does not count that pass as an epoch."""
 
-from __future__ import annotations
-
 import linecache
 import zlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Send worker state to the coordinator after each step, and fetch it to enter a run in progress."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Restore the weights that `torch.nn.utils.prune` derives, when a worker enters a run in progress."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Store the states of a split worker's ranks in one file, and choose a rank's state under any split."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Sequence

@@ -10,8 +10,6 @@ yields no batches in the epochs that the run has completed. The state that it th
 Loops make both final calls through `WorkerState.restore`, once they have reached `position`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

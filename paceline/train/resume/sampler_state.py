@@ -4,12 +4,10 @@ A resumed run computes the interrupted epoch's order again. It needs the sampler
 and afterwards as it was at the checkpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -21,8 +19,6 @@ from paceline.errors import SaveError
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_hashes import digest_of
 from paceline.train import generators
-
-T = TypeVar("T")
 
 Snapshot = dict[str, dict[str, Any]]
 """The changed "values" and the states of the "generators", by their path from the outermost sampler."""
@@ -79,7 +75,7 @@ class SamplerState:
             self._saved = None
             self._load(saved["now"], saved["replaced"])
 
-    def shuffling(self, epoch: int, shuffle: Callable[[], T]) -> T:
+    def shuffling[T](self, epoch: int, shuffle: Callable[[], T]) -> T:
         """Call `shuffle`. If that repeats the saved run's last shuffle, load the saved states around the call."""
         if (saved := self._saved) is None or epoch < saved["epoch"]:
             return shuffle()
@@ -162,7 +158,7 @@ def _hash(value: Any) -> str:
     """Return "" for anything but plain data."""
     try:
         return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode(value, enc_hook=_hash_array))
-    except (TypeError, ValueError, OverflowError, RuntimeError):
+    except TypeError, ValueError, OverflowError, RuntimeError:
         return ""
 
 

@@ -5,8 +5,6 @@ bring back a length that was computed for another number of workers or epochs. A
 from its start to the run's position.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 from collections.abc import Iterator, Mapping, Sequence

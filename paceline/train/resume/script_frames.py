@@ -1,7 +1,5 @@
 """Tell the script's code from libraries, and read its stack frames."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import importlib.metadata

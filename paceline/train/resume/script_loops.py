@@ -1,7 +1,5 @@
 """Inspect the script's running loops, because Python's iterators cannot be saved or restored."""
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """`worker.steps`: loops that count steps, and continue at the saved step on resume."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Iterator

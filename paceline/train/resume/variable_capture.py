@@ -1,7 +1,5 @@
 """Save and restore a script's own variables, such as counters and best scores, by inspecting its stack frames."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import itertools

@@ -1,7 +1,5 @@
 """Measure, compare and restore one value of a script's variable. `variable_capture.py` finds the variables."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import operator

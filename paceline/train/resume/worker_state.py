@@ -9,8 +9,6 @@ script from the start without training, and loads a checkpoint or a report when 
 and `reports`. The weights and the optimizer's state are not part of this: the worker's `Exchange` handles them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

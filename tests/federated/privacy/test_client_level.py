@@ -1,7 +1,5 @@
 """Clipping, noise, sampling and the budget at the server."""
 
-from __future__ import annotations
-
 import math
 import sys
 

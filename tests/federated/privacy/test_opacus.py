@@ -1,7 +1,5 @@
 """Example-level privacy with real Opacus, and the site's own ledger."""
 
-from __future__ import annotations
-
 import functools
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drives a `Server` on virtual time, with scripted updates or with real sites."""
 
-from __future__ import annotations
-
 import torch
 
 from paceline.federated.messages import Initial, Update

@@ -1,7 +1,5 @@
 """The algorithms against values computed from their formulas, alone and through real sites."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

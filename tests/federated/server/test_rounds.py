@@ -1,7 +1,5 @@
 """Aggregation, validation, deadlines, membership, sampling and evaluation, with scripted updates."""
 
-from __future__ import annotations
-
 import itertools
 import tracemalloc
 from math import inf, nan

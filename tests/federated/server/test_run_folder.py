@@ -1,7 +1,5 @@
 """Checkpoints, restarts, and the initial and final weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file, save_file

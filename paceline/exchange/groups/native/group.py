@@ -1,7 +1,5 @@
 """An all-reduce group that chooses shared memory or sockets from its members' hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """All-to-all over paceline's links: each member sends a payload straight to every other member."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from paceline.comm.transport import BufferPool

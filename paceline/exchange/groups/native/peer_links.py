@@ -4,8 +4,6 @@ Within a host, the member with the higher index dials. Between hosts both dial, 
 direction, and both turn to server 0 if that fails. The member with the higher index chooses the connection to use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

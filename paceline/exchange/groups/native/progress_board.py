@@ -1,7 +1,5 @@
 """Lock-free progress counters in shared memory, which synchronise an all-reduce on one host."""
 
-from __future__ import annotations
-
 import os
 import platform
 import time

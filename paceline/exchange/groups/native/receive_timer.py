@@ -1,7 +1,5 @@
 """Measure a member's link from the traffic that it carries anyway."""
 
-from __future__ import annotations
-
 import time
 
 from paceline.exchange.groups.native.peer_links import Listener, Message

@@ -1,7 +1,5 @@
 """Allocate tensors in shared memory, and map those of other members."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each member sums its share of the elements over all members' buffers in rank order, and writes the sum to them all.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial

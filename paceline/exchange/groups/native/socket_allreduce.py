@@ -1,7 +1,5 @@
 """Pipelined all-reduce between hosts: the event loop runs a schedule and forwards chunks as they arrive."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The table of the kinds of ways. A new kind is one module with a `WayKind`, and one row here."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from paceline.parallel.automatic.kinds.alone import Alone

@@ -1,7 +1,5 @@
 """The leader alone as a choice."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from paceline.parallel.automatic.kinds.base import MIN_GAIN, Group

@@ -1,13 +1,11 @@
 """What a kind of way implements: its words, its candidates, its time and memory, and how it starts."""
 
-from __future__ import annotations
-
 import functools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from paceline.errors import ModelError
 from paceline.job import Job
@@ -25,8 +23,6 @@ MIN_GAIN = 0.05
 
 Group = tuple[int, ...]
 """The ranks of the leader and of its fastest partners."""
-
-Runner = TypeVar("Runner", bound=WayRunner)
 
 
 class Drawback(ModelError):
@@ -47,7 +43,7 @@ class Setting:
     on_body: Callable[[Call, Draws | None], Callable[[Any], Any] | None]
 
 
-class WayKind(ABC, Generic[Runner]):
+class WayKind[Runner: WayRunner](ABC):
     """One kind of way. It has no state, and its defaults suit a way in which every machine holds the whole model.
 
     A subclass sets the three texts, and implements `families`, `passes_s` and `build`. The texts may use `{names}`,
@@ -142,7 +138,7 @@ class WayKind(ABC, Generic[Runner]):
         if not self.is_placed(shared.placement, way):
             shared.moves.move(functools.partial(self.assign, shared.placement, way))
 
-    def configure(self, runner: Runner, way: Way) -> None:
+    def configure(self, runner: Runner, way: Way) -> None:  # noqa: B027
         """Give the runner the way's figures."""
 
     def try_out(
@@ -155,7 +151,7 @@ class WayKind(ABC, Generic[Runner]):
         """Return the key of `Profile.obstacles` that a failed trial of this way sets."""
         return way.kind
 
-    def on_chosen(self, runner: Runner, chosen: Prediction, profile: Profile) -> None:
+    def on_chosen(self, runner: Runner, chosen: Prediction, profile: Profile) -> None:  # noqa: B027
         """Use what the prediction says about the spare memory."""
 
 

@@ -1,7 +1,5 @@
 """A divided batch as a choice. `parallel/divided/` computes it."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import math

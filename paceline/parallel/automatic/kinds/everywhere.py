@@ -1,7 +1,5 @@
 """Every machine computes every call, as the machines do before a choice and after a way has failed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A pipeline as a choice: its cuts, its time and its memory. `parallel/pipeline/` computes it."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Passes in turn as a choice. `parallel/turns/` computes them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from paceline.parallel.automatic import timing

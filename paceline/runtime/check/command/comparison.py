@@ -5,8 +5,6 @@ Their distance, the *spread*, therefore shows how far a correct run may be from 
 several times as far away, and also further than a floor, which covers the noise that one pair of runs can miss.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Sequence

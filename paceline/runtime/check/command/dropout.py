@@ -1,7 +1,5 @@
 """Turn dropout and other noise off. Machines draw other numbers than one process, which would hide any fault."""
 
-from __future__ import annotations
-
 import functools
 import gc
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A hard link keeps a file's contents without copying them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

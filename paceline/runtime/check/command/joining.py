@@ -1,7 +1,5 @@
 """Keep a machine that has joined a check in all of its shared runs."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Notice when a program is about to do something that the sandbox cannot undo, such as an upload."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Record a program that trains as it does without paceline."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

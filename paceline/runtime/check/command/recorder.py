@@ -1,7 +1,5 @@
 """Record each update of a program, and end the program after the last one. The plain and shared runs both use this."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """What a run of a check records at each update. A record is small, whatever the size of the model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

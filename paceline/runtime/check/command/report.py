@@ -1,7 +1,5 @@
 """The result of checking a command, which its user can paste into a public bug report."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

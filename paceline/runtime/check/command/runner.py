@@ -1,7 +1,5 @@
 """Order the runs of a command's check, and turn their records into a report."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Start one run of a checked command, wait for its end, and collect what it has left."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading
@@ -100,7 +98,7 @@ class Runs:
         ):
             try:
                 launcher.run()
-            except (KeyboardInterrupt, Interrupted, Suspended):  # The run's own message would advise resuming it.
+            except KeyboardInterrupt, Interrupted, Suspended:  # The run's own message would advise resuming it.
                 raise StopRequested("the check was interrupted") from None
             except PacelineError as failure:
                 error = failure

@@ -7,8 +7,6 @@ run of a check thus finds the same files, and a killed check has damaged nothing
 `FileGuard` protects less on purpose, because a resumed script must still append to its logs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

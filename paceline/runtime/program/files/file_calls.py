@@ -1,7 +1,5 @@
 """Patch Python's file functions in a process of a copy, to record its files and to let its setup be repeated."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

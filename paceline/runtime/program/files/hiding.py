@@ -5,8 +5,6 @@ of its own that a kill has cut short. And after a failed check, it must not cont
 has saved. The files themselves stay where they are, and a shell command still sees them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Give every start of a program the code and settings that the first one has read, or find that they have changed."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The list of the files that a run's program has read and written on one host. All of its processes append to it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ The setup may do to them what it did at the first start, by any means, and so se
 a deleted file is there again, a file that training wrote has that content, and a log ends where the run continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Replace Python's file functions by handlers, which themselves get the plain functions."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """Where a copy of a program keeps the records of its files, and which paths count as the program's own."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json
@@ -67,7 +65,7 @@ class Place:
             if self._is_foreign(path):  # This spares most calls the resolving of links.
                 return None
             path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
-        except (OSError, ValueError):  # The call itself reports that.
+        except OSError, ValueError:  # The call itself reports that.
             return None
         return None if self._is_foreign(path) else path
 

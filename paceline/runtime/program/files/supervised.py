@@ -1,7 +1,5 @@
 """What the supervisor of a host's copies does about their files: before each start, and at the end."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import logging
