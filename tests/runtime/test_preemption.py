@@ -56,8 +56,8 @@ def test_sigterm_to_one_process_saves_the_run(tmp_path: Path, target: str, setti
     preempted.check_resumed(folder, **settings)
 
 
-@pytest.mark.parametrize("context", ["spawn", None])
-def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path, context: str | None) -> None:
+@pytest.mark.parametrize("context", ["spawn", "forkserver"])
+def test_a_spawned_loader_process_survives_sigterm(tmp_path: Path, context: str) -> None:
     preempt(tmp_path / "runs" / "run", "loader", workers=1, args={"context": context})
     assert checkpoint_folder.committed(tmp_path / "runs" / "run") == [0]
 

@@ -173,6 +173,42 @@ def read(folder: Path, name: str) -> list[Any]:
     return [json.loads((folder / f"{name}-{rank}.json").read_text()) for rank in (0, 1)]
 
 
+SCALED_DATA = """
+import json
+import torch
+import paceline
+
+scale = 1
+
+
+class Scaled(torch.utils.data.Dataset):
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, index):
+        return scale
+
+
+def train(worker):
+    with open("loaded.json", "w") as file:
+        json.dump([int(each) for each in torch.utils.data.DataLoader(Scaled(), num_workers=1)], file)
+    model = torch.nn.Linear(1, 1)
+    worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+
+
+if {guard}:
+    scale = 3
+    paceline.launch(train, workers=1, progress=False)
+"""
+
+
+@pytest.mark.parametrize("guard", ['__name__ == "__main__"', "True"])
+def test_loader_processes_see_the_scripts_globals(tmp_path: Path, guard: str) -> None:
+    (tmp_path / "script.py").write_text(SCALED_DATA.format(guard=guard))
+    run(tmp_path, "script.py")
+    assert json.loads((tmp_path / "loaded.json").read_text()) == [3]
+
+
 def test_workers_see_the_scripts_globals(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "config.py").write_text("rate = 0.1\n")

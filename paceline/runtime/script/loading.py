@@ -8,6 +8,7 @@ import functools
 import importlib
 import importlib.util
 import inspect
+import multiprocessing
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -126,6 +127,7 @@ def verify(script: Script) -> None:
 @functools.cache
 def load(script: Script) -> TrainFunction:
     """Run the script and return its train function. Raises ScriptError, or any exception of the script."""
+    _fork_helpers_by_default()
     is_whole = run_as_main(script) if script.path or script.package else True
     function: Any = pickling.loads(script.pickled) if script.pickled else None
     if script.module:
@@ -135,6 +137,17 @@ def load(script: Script) -> TrainFunction:
     if script.module or script.pickled:  # Otherwise only the script's classes are needed.
         check(function)
     return function
+
+
+def _fork_helpers_by_default() -> None:
+    """Let helpers, such as a DataLoader's processes, see the script as this process has loaded it.
+
+    A fork server would read the file again. It would miss the transferred globals, reach an unguarded `launch()`, and
+    run code that a site has not approved. Unlike after `set_start_method`, the script can still choose a method.
+    """
+    if sys.platform == "linux":
+        defaults: Any = multiprocessing.context._default_context
+        defaults._default_context = multiprocessing.get_context("fork")
 
 
 def check(function: Any) -> None:
