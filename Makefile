@@ -1,4 +1,5 @@
-PYTHON ?= python$(file < .python-version)
+PYTHON ?= python$(shell cat .python-version)
+NEWEST_PYTHON ?= python3.15
 BIN := .venv/bin
 READY := .venv/.ready
 # Tests start hundreds of processes, which should not each compile their imports.
@@ -11,7 +12,7 @@ PYTEST := $(BIN)/python -m pytest $(if $(SHARE),--share $(SHARE))
 
 .PHONY: demo test test-slow test-optional test-all
 .PHONY: cluster ray spark integrations deploy matrix corpus kernels gpu monitoring keras versions llamafactory fuzz lint bench docs clean
-.PHONY: site site-serve dist
+.PHONY: site site-serve dist newest-python
 
 ## make demo: install, compare four policies with one slow worker, and fine-tune on two emulated machines
 demo: $(READY)
@@ -30,7 +31,7 @@ test-slow: $(READY)
 	$(PYTEST) -n 2 tests/devices --tier slow
 
 ## make test-optional: the tests that install more software
-## `gpu`, `deploy` and `dist` are each one long run that cannot be divided, so each belongs to one share.
+## `gpu`, `deploy`, `dist` and `newest-python` are each one long run that cannot be divided, so they belong to certain shares.
 in_share = $(if $(SHARE),$(filter $(1)/%,$(SHARE)),all)
 test-optional:
 	$(MAKE) versions
@@ -45,6 +46,7 @@ test-optional:
 	$(MAKE) spark
 	$(MAKE) keras
 	$(if $(call in_share,3),$(MAKE) dist SHARE=)
+	$(if $(call in_share,4)$(call in_share,5),$(MAKE) newest-python)
 # This comes last, because transformers imports torchao once it is installed.
 	$(if $(call in_share,2),$(MAKE) deploy SHARE=)
 
@@ -132,6 +134,16 @@ keras: $(READY)
 ## make versions: plain loops, a resume and a fine-tuning under conda-forge's Python with the oldest PyTorch
 versions:
 	tests/versions/run.sh
+
+## make newest-python: the fast tier, and the runs of `make versions`, on Python 3.15
+## The other targets use .python-version, because Ray, TensorFlow and ONNX Runtime have no build for 3.15.
+NEWEST := .venv/newest/bin
+newest-python:
+	$(NEWEST_PYTHON) -m venv .venv/newest
+	$(NEWEST)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	$(NEWEST)/python -m pytest -n 3 --tier fast
+	$(NEWEST)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface]' trl
+	cd tests/versions && ../../$(NEWEST)/python -m pytest -n 2 --dist loadgroup
 
 ## make dist: build the sdist and the wheel in dist/, install each, and compare a Trainer run on two machines with one process
 dist: $(READY)

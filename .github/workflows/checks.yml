@@ -34,7 +34,7 @@ jobs:
       PIP_NO_CACHE_DIR: "1"
     steps:
       - name: Free disk space
-        # A runner promises only 14 GB, which must hold two environments with PyTorch, and TensorFlow, JAX and Spark.
+        # A runner promises only 14 GB, which must hold three environments with PyTorch, and TensorFlow, JAX and Spark.
         run: find /unused -mindepth 2 -delete
 
       - uses: actions/checkout@v5
@@ -57,11 +57,19 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
 
+      - name: Install Python 3.15 for `make newest-python`
+        run: |
+          micromamba create --quiet --yes --prefix /opt/newest --override-channels --channel conda-forge python=3.15
+          ln -s /opt/newest/bin/python3.15 /usr/local/bin/
+
       - name: Install the CPU build of PyTorch
         # PyPI's build brings several GB of CUDA libraries. `make` keeps this one, because it satisfies the pin.
         run: |
-          python3 -m venv .venv
-          .venv/bin/pip install --quiet --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+          python3.14 -m venv .venv
+          python3.15 -m venv .venv/newest
+          for place in .venv .venv/newest; do
+            "$place/bin/pip" install --quiet --no-deps -c constraints.txt --index-url https://download.pytorch.org/whl/cpu torch
+          done
 
       - run: .ci/run
         env:

@@ -44,6 +44,7 @@ class Stream:
     """Replaces `torch.Stream`."""
 
     _numbers = itertools.count()
+    stream_id = device_index = device_type = 0  # FSDP passes these to an operator that does nothing.
 
     def __init__(self, _device: Any = None, priority: int = 0) -> None:
         self.number = next(self._numbers)

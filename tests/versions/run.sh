@@ -12,17 +12,16 @@ place=$PWD/build/versions
 python=$place/env/bin/python
 pip=("$python" -m pip --quiet --disable-pip-version-check)
 export PIP_ROOT_USER_ACTION=ignore
-wanted=$(cat tests/versions/run.sh pyproject.toml constraints.txt | cksum)
+wanted=$(cat tests/versions/run.sh .python-version pyproject.toml constraints.txt | cksum)
 
 if [ "$(cat "$place/ready" 2>/dev/null)" != "$wanted" ]; then
   rm -rf "$place/env" "$place/ready"
   torch=$(sed -n 's/^ *"torch>=\([0-9.]*\)",$/\1/p' pyproject.toml)
-  # The solver takes the newest Python for which this CPU build exists.
   micromamba create --quiet --yes --root-prefix "$place/mamba" --prefix "$place/env" \
-    --override-channels --channel conda-forge "pytorch=$torch.*=cpu_generic*" pip
-  # The oldest Hugging Face libraries, and a TRL of their time. Its datasets fails with the newest pyarrow.
+    --override-channels --channel conda-forge "python=$(cat .python-version)" "pytorch=$torch.*=cpu_generic*" pip
+  # The oldest Hugging Face libraries, a TRL of their time, and the first datasets that runs on Python 3.14.
   mapfile -t oldest < <(grep '^huggingface = ' pyproject.toml | grep -oE '[a-z]+>=[0-9.]+' | sed 's/>=/==/; s/$/.*/')
-  oldest+=(trl==0.24.0 datasets==4.0.0 dill==0.3.8 multiprocess==0.70.16 fsspec==2025.3.0 pyarrow==22.0.0)
+  oldest+=(trl==0.24.0 datasets==4.4.1 dill==0.4.0 multiprocess==0.70.18 fsspec==2025.10.0 pyarrow==22.0.0)
   oldest+=(huggingface_hub==0.36.2 tokenizers==0.22.2)
   # Keep those and conda's packages, and pin the others.
   { "$python" -m pip list --format freeze && printf '%s\n' "${oldest[@]}"; } | sed 's/==.*/==/; s/^/^/' |
