@@ -367,6 +367,11 @@ def process_groups() -> Any:
     return torch.distributed.distributed_c10d._world.pg_map
 
 
+def exempt_from_flight_recorder(backend: str) -> None:
+    """Keep PyTorch from attaching its recorder, which needs a backend in C++. Older versions attach none."""
+    getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(backend)
+
+
 def record_backend(group: Any, backend: str, by_device: str) -> None:
     """Make `get_backend` and `get_backend_config` return these names for a process group."""
     world: Any = torch.distributed.distributed_c10d._world

@@ -29,6 +29,7 @@ from paceline.torch_private import (
     NEW_GROUP_FUNCTION,
     SET_TIMEOUT_FUNCTION,
     check_torch,
+    exempt_from_flight_recorder,
     record_backend,
     work_from_future,
 )
@@ -62,6 +63,7 @@ def install(rank: int, world_size: int, connect: Callable[[timedelta], Connectio
     accelerator = torch.accelerator.current_accelerator()
     devices = ["cpu", *([accelerator.type] if accelerator else [])]
     dist.Backend.register_backend(BACKEND, create_group, extended_api=True, devices=devices)
+    exempt_from_flight_recorder(BACKEND)
 
     def check_place(named_rank: int, named_size: int) -> None:
         if named_rank not in (-1, rank) or named_size not in (-1, world_size):

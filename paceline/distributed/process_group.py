@@ -177,6 +177,13 @@ class CollectiveGroup(dist.ProcessGroup):
         own_outputs = self._one_for_each_rank("gather", outputs) if self.rank() == options.root else []
         return self.start(collectives.gather(own_outputs, tensor, options.root, self.size()), own_outputs, options)
 
+    @overloaded
+    def gather_single(self, output: Tensor, tensor: Tensor, options: Options) -> Any:
+        outputs = self._slices("gather", output, tensor) if self.rank() == options.root else []
+        return self.start(collectives.gather(outputs, tensor, options.root, self.size()), [output], options)
+
+    gather_into_tensor = gather_single
+
     @for_one_device
     def scatter(self, output: Tensor, inputs: Sequence[Tensor], options: Options) -> Any:
         own_inputs = self._one_for_each_rank("scatter", inputs) if self.rank() == options.root else []

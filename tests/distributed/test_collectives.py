@@ -90,6 +90,15 @@ def test_ranks_may_gather_different_sizes_as_under_nccl():
     assert on_each(gather, World(2).groups) == [[1, 2, 2, 2]] * 2
 
 
+def test_a_gather_may_fill_one_tensor():
+    def gather(group):
+        output = torch.zeros(3, 2)
+        dist.gather_single(torch.full([2], 1.0 + group.rank()), output, group=group, group_dst=1)
+        return output.tolist()
+
+    assert on_each(gather, World(3).groups) == [[[0, 0]] * 3, [[1, 1], [2, 2], [3, 3]], [[0, 0]] * 3]
+
+
 def test_a_call_returns_before_the_others_make_it_and_has_read_its_input():
     first, second = World(2).groups
     tensor, outputs = torch.ones(2), [torch.zeros(2), torch.zeros(2)]
