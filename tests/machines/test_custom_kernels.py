@@ -11,7 +11,7 @@ from paceline.parallel.divided.coupling import find_coupling
 from paceline.parallel.sharing import saved_tensors
 from paceline.parallel.sharing.dataflow import Dataflow
 from paceline.parallel.sharing.micro_batches import Workload
-from paceline.train.patches import table
+from paceline.train.patches import custom_kernels, table
 from tests.generated.machines import Machines
 from tests.machines.custom_kernels import KERNELS, Program, assert_shared_and_equal, compiled
 
@@ -55,6 +55,33 @@ def test_machines_give_the_weights_of_one_process(machines, case):
     reports = machines.run(program, way)
     with torch.compiler.set_stance("force_eager"):
         assert_shared_and_equal(reports, program.train(), 1e-8)
+
+
+def test_references_that_a_library_took_earlier_are_patched(monkeypatch):
+    class Kernel(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            return x + 1
+
+    class Layer(nn.Module):
+        shared = Kernel.apply
+
+    layer = Layer()
+    layer.own = Kernel.apply
+    enclosed = Kernel.apply
+    by_name = {"kernel": Kernel.apply}
+    listed = [Kernel.apply]
+
+    def call_all():
+        kernels = Kernel.apply, layer.shared, layer.own, enclosed, by_name["kernel"], listed[0]
+        return [int(kernel(torch.zeros(()))) for kernel in kernels]
+
+    assert call_all() == [1] * 6
+    monkeypatch.setattr(custom_kernels, "_STAND_INS", torch.Tensor)
+    monkeypatch.setattr(custom_kernels, "_call_with_real_tensors", lambda *_: 7)
+    with table.applied():
+        assert call_all() == [7] * 6
+    assert call_all() == [1] * 6
 
 
 class ScalerOnOneMachine:

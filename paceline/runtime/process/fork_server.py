@@ -98,9 +98,12 @@ def warm_up() -> None:
 
 def import_all(statements: list[str], folder: str, path: list[str]) -> None:
     """Run the script's imports up to the first failure, which the worker will report when it loads the script."""
+    from paceline.train.patches import function_apply
+
     os.chdir(folder)
     sys.path[:] = path
-    with ignoring_errors("running the script's imports in advance", SystemExit):
+    # A worker cannot find references to the native method later, because `serve` freezes these objects.
+    with function_apply.through_base_class(), ignoring_errors("running the script's imports in advance", SystemExit):
         for statement in statements:
             exec(statement, {"__name__": "__main__"})
 

@@ -21,6 +21,7 @@ from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape
 from paceline.parallel.whole.parameter import WholeParameter
 from paceline.parallel.whole.tensor import WholeTensor
 from paceline.torch_private import compiler_error, skip_compiling_frame
+from paceline.train.patches import function_apply
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +41,9 @@ def passing_real_tensors(function_class: Any, name: str) -> Iterator[None]:
         return super(base, cls).apply(*args, **kwargs)
 
     setattr(base, name, classmethod(apply))
-    yield
+    with function_apply.through_base_class():
+        function_apply.replace_earlier_references()
+        yield
     delattr(base, name)
 
 
