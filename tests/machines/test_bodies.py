@@ -141,7 +141,7 @@ AT_ONCE = {
     "mining": mined,
     "ctc": ctc,
     "a loop over the rows": lambda _, hidden, batch: sum(
-        h[:n].sum() for h, n in zip(hidden, batch["lengths"], strict=True)
+        h[:n].mean() for h, n in zip(hidden, batch["lengths"], strict=True)
     ),
     "mixup": lambda _, hidden, batch: hidden + 0.3 * hidden[torch.randperm(len(hidden))],
     "a kept tensor": kept,

@@ -24,7 +24,7 @@ if [ "$(cat "$place/ready" 2>/dev/null)" != "$wanted" ]; then
   oldest+=(trl==0.24.0 datasets==4.4.1 dill==0.4.0 multiprocess==0.70.18 fsspec==2025.10.0 pyarrow==22.0.0)
   oldest+=(huggingface_hub==0.36.2 tokenizers==0.22.2)
   # Keep those and conda's packages, and pin the others.
-  { "$python" -m pip list --format freeze && printf '%s\n' "${oldest[@]}"; } | sed 's/==.*/==/; s/^/^/' |
+  { "$python" -m pip list --format freeze && printf '%s\n' "${oldest[@]}"; } | sed 's/==.*/==/; s/[-_.]/[-_.]/g; s/^/^/' |
     grep -ivf - constraints.txt >"$place/constraints.txt"
   "${pip[@]}" install --no-compile -c "$place/constraints.txt" '.[huggingface]' "${oldest[@]}" \
     pytest pytest-timeout pytest-xdist
