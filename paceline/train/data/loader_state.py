@@ -4,6 +4,7 @@ Not every such state is complete: a shuffle buffer or the random numbers of an a
 bookmark therefore has the state from before a batch, and that batch's hash. It is used only if it yields that batch.
 """
 
+import contextlib
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -64,8 +65,8 @@ class LoaderBookmarks:
         if bookmark is None or self._owner is None:
             return
         with ignoring_errors("reading the loader's initial state"):  # another library's code
-            if _has_state(self._data):
-                self._unloaded = {} if _is_from_datasets(self._data) else state_dicts.from_bytes(_encode(self._data))
+            if _has_state(self._data) and not _is_from_datasets(self._data):
+                self._unloaded = state_dicts.from_bytes(_encode(self._data))
             self._saved = dict(bookmark)
 
     def open(self, epoch: int, skip: int = 0) -> tuple[int, Iterator[Any]]:
@@ -122,7 +123,7 @@ class LoaderBookmarks:
             self._set_random(saved["random"])
             if (batch := next(batches, END)) is not END and digest(batch) == saved["digest"]:
                 if _is_from_datasets(self._data):
-                    self._data.load_state_dict(self._unloaded)  # this affects only later passes
+                    _forget_loaded_state(self._data)
                 else:
                     self._after_load = self._state()
                 return batches
@@ -142,7 +143,9 @@ class LoaderBookmarks:
             batch = next(batches, END)
 
     def _unload(self, random: Mapping[str, Any]) -> None:
-        if self._unloaded is not None:
+        if _is_from_datasets(self._data):
+            _forget_loaded_state(self._data)
+        elif self._unloaded is not None:
             self._data.load_state_dict(self._unloaded)
         self._set_random(random)
 
@@ -192,8 +195,14 @@ def _has_state(thing: Any) -> bool:
 
 
 def _is_from_datasets(thing: Any) -> bool:
-    """Hugging Face's streams report where their last pass ended, and start afresh only after loading an empty state."""
-    return any(kind.__module__.startswith("datasets.") for kind in type(thing).__mro__)
+    """Hugging Face's streams report where their last pass ended, so their state cannot undo a load."""
+    return _has_state(thing) and any(kind.__module__.startswith("datasets.") for kind in type(thing).__mro__)
+
+
+def _forget_loaded_state(stream: Any) -> None:
+    """Let the later passes of a Hugging Face stream start afresh."""
+    with contextlib.suppress(KeyError):  # From datasets 5.3 they do so by themselves, and an empty state is rejected.
+        stream.load_state_dict({})
 
 
 def _encode(thing: Any) -> bytes:
