@@ -22,7 +22,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils import backend_registration
 
 from paceline.distributed import gradient_hook
 from paceline.distributed.gradient_hook import compress_gradients
@@ -54,9 +53,6 @@ SPIKES = {
 }
 """The factors of each step's gradients."""
 SPIKE_CODECS = ("8bit", "1bit")
-
-HAS_TEST_DEVICE = hasattr(backend_registration, "_setup_privateuseone_for_python_backend")
-"""PyTorch 2.9 cannot imitate an accelerator, so those cases then run on the CPU."""
 
 
 def local_gradients(rank: int, step: int) -> Gradients:
@@ -400,8 +396,6 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
 
 def install_device() -> tuple[torch.device, Any]:
     """Return the imitated accelerator, and its record of the host's waits."""
-    if not HAS_TEST_DEVICE:
-        return torch.device("cpu"), None
     from tests.devices import fake_device
 
     return fake_device.install(), fake_device.books
