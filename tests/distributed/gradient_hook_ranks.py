@@ -215,12 +215,11 @@ def move(gradients: Gradients, device: Any) -> Gradients:
 
 
 def train_on_device(group: Any, device: Any, books: Any, codec: str) -> dict[str, Any]:
-    waits = [] if books is None else books.waits
+    waits = books.waits
     waits.clear()
     model = wrap(group, codec, Weights().to(device))
     found = [backward(model, move(local_gradients(group.rank(), step), device)) for step in range(STEPS)]
-    if books is not None:
-        books.check()
+    books.check()
     return {"steps": [move(each, "cpu") for each in found], "waits": len(waits)}
 
 
