@@ -97,7 +97,7 @@ def test_the_other_examples_raise_no_alarm(example: Any, args: Any, settings: An
 
 def test_a_failed_worker_rejoins_during_local_steps(tmp_path: Path, launch: Any) -> None:
     settings = far_apart.METHODS["far apart"] | {"workers": 3, "on_failure": "restart", "threads": 1}
-    args = {"away": str(tmp_path / "away"), "megabytes": 0.06}
+    args = {"away": str(tmp_path / "away")}
     run = launch(far_apart.train, expected="has left", args=args, runs=tmp_path, **settings)
     assert (tmp_path / "away").exists()
     losses = logged(run.folder, "loss")
