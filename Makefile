@@ -136,13 +136,16 @@ versions:
 	tests/versions/run.sh
 
 ## make newest-python: the fast tier, and the runs of `make versions`, on Python 3.15
-## The other targets use .python-version, because Ray, TensorFlow and ONNX Runtime have no build for 3.15.
+## The other targets use .python-version, because Ray, TensorFlow, ONNX Runtime and dm-tree have no build for 3.15.
 NEWEST := .venv/newest/bin
+NEWEST_INSTALL := $(NEWEST)/pip install --quiet --disable-pip-version-check -c constraints.txt
 newest-python:
 	$(NEWEST_PYTHON) -m venv .venv/newest
-	$(NEWEST)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'
+	$(NEWEST_INSTALL) -e '.[dev]'
+# Only dp-accounting's own tests import dm-tree.
+	$(NEWEST_INSTALL) --no-deps dp-accounting absl-py attrs
 	$(NEWEST)/python -m pytest -n 3 --tier fast
-	$(NEWEST)/pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[huggingface]' trl
+	$(NEWEST_INSTALL) -e '.[huggingface]' trl
 	cd tests/versions && ../../$(NEWEST)/python -m pytest -n 2 --dist loadgroup
 
 ## make dist: build the sdist and the wheel in dist/, install each, and compare a Trainer run on two machines with one process
