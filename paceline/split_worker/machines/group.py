@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import multiprocessing
 import os
 import secrets
 import socket
@@ -223,6 +224,9 @@ class MachineGroup(GroupLifetime):
                 time.sleep(IDLE_POLL_S)
             sys.stdout.flush()
             self.cleanup.close()
+            for child in multiprocessing.active_children():  # An orderly exit would also end a loader's processes.
+                if child.daemon:
+                    child.terminate()
             os._exit(self.idle_exit_code or 0)
 
     def _tell_peers(self, topic: str, payload: bytes = b"") -> None:

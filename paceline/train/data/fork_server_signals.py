@@ -1,6 +1,6 @@
 """Keep the fork server of `multiprocessing` alive at SIGTERM. `loader_signals.py` makes that server import this module.
 
-DataLoader's processes would exit with the server. It still ends once its last client has.
+DataLoader's processes would exit with the server. It still ends once its owner and its processes have.
 """
 
 import signal

@@ -50,6 +50,22 @@ def _after_fork(is_wanted: threading.Event) -> None:
     if is_wanted.is_set():
         signals.leave_to_parent()
         forward_sigterm()
+        _end_daemon_with_parent()
+
+
+def _end_daemon_with_parent() -> None:
+    """End a fork server's daemon if its parent is killed, or exits without cleaning up.
+
+    A DataLoader's process watches only the process that forked it, while that server waits for it to end.
+    """
+    parent: Any = multiprocessing.parent_process()
+
+    def watch() -> None:
+        parent.join()
+        os._exit(0)
+
+    if multiprocessing.current_process().daemon and os.getppid() != parent.pid:
+        threading.Thread(target=watch, name="paceline-parent", daemon=True).start()
 
 
 multiprocessing.util.register_after_fork(defers_sigterm, _after_fork)
