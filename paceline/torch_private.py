@@ -369,7 +369,8 @@ def process_groups() -> Any:
 
 def exempt_from_flight_recorder(backend: str) -> None:
     """Keep PyTorch from attaching its recorder, which needs a backend in C++. Older versions attach none."""
-    getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(backend)
+    exempt: set[str] = getattr(torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set())
+    exempt.add(backend)
 
 
 def record_backend(group: Any, backend: str, by_device: str) -> None:

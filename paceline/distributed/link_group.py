@@ -164,7 +164,7 @@ class LinkGroup(CollectiveGroup):
     def _get_backend(self, device: torch.device) -> LinkGroup:
         return self
 
-    get_backend = _get_backend
+    get_backend: Any = _get_backend
 
     def supports_tensor_alloc(self, device: torch.device) -> bool:
         return False

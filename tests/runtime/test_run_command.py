@@ -20,6 +20,7 @@ from paceline.protocol.messages.machines import MachineHello
 from paceline.runtime.program import channel
 from paceline.runtime.program.copies import GPUS, SITE, gpus_of
 from tests.support.deployment import wait_for
+from tests.support.processes import is_alive
 from tests.support.terminals import Terminal, execute
 
 pytestmark = pytest.mark.timeout(600)
@@ -164,13 +165,6 @@ def test_a_resumed_loop_prints_nothing_for_its_completed_epochs(folder, epochs):
     output = execute(folder, "paceline run --resume runs/r")
     assert "evaluated epoch 1" in output
     assert "evaluated epoch 0" not in output
-
-
-def is_alive(process):
-    try:
-        return process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def test_a_detached_run_is_stopped_and_a_joiner_runs_no_shell_unasked(folder):

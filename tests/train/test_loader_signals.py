@@ -6,6 +6,7 @@ import sys
 import psutil
 
 from tests.support.models import HANGS_S, wait_for
+from tests.support.processes import is_alive
 
 SCRIPT = """
 import time
@@ -20,13 +21,6 @@ if __name__ == "__main__":
 """
 
 
-def is_running(process):
-    try:
-        return process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
-
-
 def test_no_helper_outlives_a_killed_worker(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     with subprocess.Popen([sys.executable, tmp_path / "script.py"], stdout=subprocess.PIPE) as worker:
@@ -38,7 +32,7 @@ def test_no_helper_outlives_a_killed_worker(tmp_path):
             worker.wait(HANGS_S)
     try:
         assert len(helpers) >= 3
-        wait_for(lambda: not any(map(is_running, helpers)))
+        wait_for(lambda: not any(map(is_alive, helpers)))
     finally:
-        for helper in filter(is_running, helpers):
+        for helper in filter(is_alive, helpers):
             helper.kill()
