@@ -67,6 +67,14 @@ for step in range(12):
 """,
 }
 
+# Both machines find that the checkpoint is unusable. This lets the leader hear it from the other machine first.
+LOOPS["counts its steps behind the other machine"] = """
+from paceline.train.resume import script_loops
+if not worker.process_rank:
+    check = script_loops.check_counters
+    script_loops.check_counters = lambda saved: (time.sleep(1), check(saved))
+""" + LOOPS["counts its steps"]
+
 
 def run(folder: Path, *words: str) -> tuple[int, str]:
     done = run_warm(["-m", "paceline", "run", *words], timeout_s=300, cwd=folder)
@@ -86,6 +94,7 @@ def crash(folder: Path, loop: str, *settings: str) -> tuple[int, str]:
     ("loop", "mode"),
     [
         ("counts its steps", "--machines"),
+        ("counts its steps behind the other machine", "--machines"),
         ("reads an epoch's last batch", "--workers"),
         ("has two phases", "--machines"),
         ("gets no checkpoints", "--machines"),
@@ -100,6 +109,7 @@ def test_a_killed_run_finishes_unattended(loop: str, mode: str, tmp_path: Path) 
     assert not (tmp_path / "crash").exists()
     assert torch.load(tmp_path / "model.pt")["weight"].item() == 12
     assert ("from the beginning" in said) == (loop != "has two phases"), said
+    assert not list((tmp_path / "runs").glob("*.safetensors")), said  # The run goes on, so nothing needs a rescue.
 
 
 @pytest.mark.timeout(400)

@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.errors import LeftOffline, PacelineError, SaveError, ServerLost
+from paceline.errors import CheckpointUnusable, LeftOffline, PacelineError, SaveError, ServerLost
 from paceline.exchange.client.reconnection import RestartRequired
 
 logger = logging.getLogger(__name__)
@@ -16,7 +16,7 @@ FOLDER = "runs"
 
 def has_lost_server(error: PacelineError) -> bool:
     """Return whether a worker that ends with `error` may hold the only copy of the latest weights."""
-    return isinstance(error, ServerLost | LeftOffline) and not isinstance(error, RestartRequired)
+    return isinstance(error, ServerLost | LeftOffline) and not isinstance(error, RestartRequired | CheckpointUnusable)
 
 
 def rescue_weights(save: Callable[[Path], str], stem: str, version: int, error: PacelineError) -> None:

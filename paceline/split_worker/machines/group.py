@@ -305,6 +305,8 @@ class MachineGroup(GroupLifetime):
                 self._heard = Suspended(f"this machine left after SIGTERM, while {what}", "start it again to rejoin")
             elif is_restart:
                 self._heard = RestartRequired(what, RESTART_FIX)
+                if name != RestartRequired.__name__:
+                    self._heard.__cause__ = by_name(name)(what, fix)
             else:
                 self._heard = by_name(name)(what, fix)
             self.failure.report(self._heard, verdict)

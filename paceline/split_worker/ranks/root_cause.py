@@ -3,6 +3,7 @@
 from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import PacelineError, TrainError, WorkerLost
 from paceline.exchange.client.connection import Client
+from paceline.exchange.client.reconnection import RestartRequired
 from paceline.parallel.failure import RankLost
 from paceline.parallel.mesh import RankMesh
 from paceline.protocol import messages as m
@@ -21,10 +22,13 @@ def forward_failures(mesh: RankMesh, client: Client, log: EventLog) -> None:
     def forward(error: PacelineError) -> None:
         if client.aborted:
             return
+        # RestartRequired says only what this process does next. Its cause decides whether the whole run restarts.
+        cause = error.__cause__
+        reported = cause if isinstance(error, RestartRequired) and isinstance(cause, PacelineError) else error
         is_crash = isinstance(error, RankLost)
-        log.write_error(WorkerLost(error.what, error.fix) if is_crash else error)
+        log.write_error(WorkerLost(error.what, error.fix) if is_crash else reported)
         if client.is_connected and not is_crash:
-            client.send(m.Failed(type(error).__name__, error.what, error.fix, mesh.first_failure.verdict))
+            client.send(m.Failed(type(reported).__name__, reported.what, reported.fix, mesh.first_failure.verdict))
         client.abort(error)
 
     mesh.first_failure.subscribe(forward)
