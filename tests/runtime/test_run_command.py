@@ -249,31 +249,50 @@ def test_copies_draw_the_same_numbers_and_their_helpers_other_ones(tmp_path):
 
 
 POOL = """
-import multiprocessing
+import multiprocessing, sys
 
-def draw():
+def draw(index, turn):
+    turn.acquire()
     import numpy.random
-    print(numpy.random.random())
+    print(index, numpy.random.random())
 
 if __name__ == "__main__":
-    for _ in range(2):
-        helper = multiprocessing.Process(target=draw)
+    context = multiprocessing.get_context(sys.argv[1])
+    turns = [context.Semaphore(0) for _ in range(2)]
+    helpers = [context.Process(target=draw, args=each) for each in enumerate(turns)]
+    for helper in helpers:
         helper.start()
-        helper.join()
+    for index in map(int, sys.argv[2]):
+        turns[index].release()
+        helpers[index].join()
+"""
+
+LATE_TRACKER = """
+import subprocess, sys
+if sys.argv[1] == "early":
+    subprocess.run([sys.executable, "-c", "from multiprocessing.resource_tracker import main"], check=True)
+subprocess.run([sys.executable, "-c", "import random; print(random.random())"], check=True)
 """
 
 
-def test_forked_helpers_that_import_numpy_draw_different_numbers(tmp_path):
-    (tmp_path / "pool.py").write_text(POOL)
+def seeded_output(folder, program, *words):
+    """Return the lines that a copy of `program` prints."""
+    folder.mkdir()
+    (folder / "program.py").write_text(program)
+    variables = {"PYTHONPATH": str(SITE), channel.FOLDER: str(folder), channel.SEED: "5"}
+    command = [sys.executable, folder / "program.py", *words]
+    return subprocess.check_output(command, env=os.environ | variables, text=True).splitlines()
 
-    def copy(name):
-        (tmp_path / name).mkdir()
-        variables = {"PYTHONPATH": str(SITE), channel.FOLDER: str(tmp_path / name), channel.SEED: "5"}
-        return subprocess.check_output([sys.executable, tmp_path / "pool.py"], env=os.environ | variables).split()
 
-    first = copy("a")
-    assert first == copy("b")
-    assert first[0] != first[1]
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_forked_helpers_draw_their_own_numbers_whichever_runs_first(method, tmp_path):
+    in_order = seeded_output(tmp_path / "a", POOL, method, "01")
+    assert in_order == seeded_output(tmp_path / "b", POOL, method, "10")[::-1]
+    assert len({line.split()[1] for line in in_order}) == 2
+
+
+def test_a_helpers_seed_does_not_depend_on_when_the_resource_tracker_starts(tmp_path):
+    assert seeded_output(tmp_path / "a", LATE_TRACKER, "early") == seeded_output(tmp_path / "b", LATE_TRACKER, "late")
 
 
 def test_each_copy_sees_its_own_gpus(monkeypatch):

@@ -100,8 +100,29 @@ def _sibling_index(folder: str) -> int:
 
 
 def _child_seed(parent_seed: int, folder: str) -> int:
-    index = _sibling_index(folder)
+    # multiprocessing starts its tracker together with the first helper, whose number must not depend on that race.
+    is_tracker = any("resource_tracker import main" in word for word in getattr(sys, "orig_argv", ()))
+    index = 0 if is_tracker else _sibling_index(folder)
     return (parent_seed * 1_000_003 + index if index else parent_seed) % 2**32
+
+
+class ProcessSeed:
+    """The seed of this process. Each fork gets another, because it may be the first to import a library.
+
+    The parent numbers its forks, so their seeds do not depend on which of them runs first.
+    """
+
+    def __init__(self, value: int) -> None:
+        self.value = value
+        self._forks = 0
+        os.register_at_fork(before=self._count_fork, after_in_child=self._derive)
+
+    def _count_fork(self) -> None:
+        self._forks += 1
+
+    def _derive(self) -> None:
+        self.value = (self.value * 1_000_003 - self._forks) % 2**32  # `_child_seed` counts upward.
+        self._forks = 0
 
 
 def _import_paceline(name: str) -> Any:
@@ -127,12 +148,7 @@ def _start(folder: str) -> None:
         seed = _child_seed(seed, folder)
     os.environ[SEED] = str(seed)
     environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
-
-    started = os.getpid()
-
-    def own_seed() -> int:
-        """The processes of a pool are forks, and each may be the first to import a library."""
-        return seed if os.getpid() == started else _child_seed(seed, folder)
+    own_seed = ProcessSeed(seed)
 
     def on_torch(_torch: Any) -> None:
         _import_paceline("paceline.runtime.program.preparation").prepare_process(environment, working_folder)
@@ -142,8 +158,8 @@ def _start(folder: str) -> None:
     for name in LARGE_IMPORTS:
         watcher.after_import(name, lambda _: None)
     for name in ("random", "numpy.random"):  # All copies must split their data alike. The program's own seeds follow.
-        watcher.after_import(name, lambda module: module.seed(own_seed()))
-    watcher.after_import("torch", lambda torch: torch.manual_seed(own_seed()))
+        watcher.after_import(name, lambda module: module.seed(own_seed.value))
+    watcher.after_import("torch", lambda torch: torch.manual_seed(own_seed.value))
     if os.path.exists(os.path.join(folder, CHECK)) and _start_check(watcher):
         return
     watcher.after_import("torch", on_torch)
