@@ -172,17 +172,18 @@ def _without_pickle(group: PeerGroup) -> contextlib.AbstractContextManager[None]
     pickle = getattr(distributed_c10d, PICKLE_FUNCTION)
     unpickle = getattr(distributed_c10d, UNPICKLE_FUNCTION)
 
-    def to_tensor(value: Any, device: Any, used: Any) -> Any:
+    # Newer versions of PyTorch also pass `weights_only`. Our format runs no code in any case.
+    def to_tensor(value: Any, device: Any, used: Any, *args: Any, **kwargs: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
-            return pickle(value, device, used)
+            return pickle(value, device, used, *args, **kwargs)
         data = encode("an object", value)
         return from_bytes(data, torch.uint8, [len(data)]).to(device, copy=True), torch.tensor(
             [len(data)], device=device
         )
 
-    def to_object(tensor: Tensor, size: Any, used: Any) -> Any:
+    def to_object(tensor: Tensor, size: Any, used: Any, *args: Any, **kwargs: Any) -> Any:
         if (used or dist.group.WORLD) is not group:
-            return unpickle(tensor, size, used)
+            return unpickle(tensor, size, used, *args, **kwargs)
         return decode(bytes(as_bytes(tensor.cpu()[: int(size)])), lambda: group._peers.worker.device)  # noqa: SLF001
 
     return _replaced(distributed_c10d, {PICKLE_FUNCTION: to_tensor, UNPICKLE_FUNCTION: to_object})
