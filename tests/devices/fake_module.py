@@ -153,5 +153,6 @@ def install() -> None:
     torch._C._accelerator_setDeviceIndex = module.set_device  # type: ignore[assignment]
     torch._C._accelerator_isAllocatorInitialized = lambda: False
     torch._C._accelerator_getDeviceIndex = module.current_device
+    torch._C._accelerator_getDefaultGenerator = module.default_generators.__getitem__  # type: ignore[assignment]
     torch._C._accelerator_synchronizeDevice = module.synchronize  # type: ignore[assignment]
     torch._C._accelerator_getStream = module.current_stream  # type: ignore[assignment]
