@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.random_states import generator_setter, generator_state, global_generator_setters
-from paceline.parallel.quantized import named_scales
+from paceline.parallel.quantized import weight_parts
 from paceline.parallel.script_code import NEVER_ENTERED, global_names, is_entered, is_script, nested_code, package_of
 from paceline.parallel.value_comparison import ValueComparison
 from paceline.torch_private import own_buffers, own_parameters
@@ -87,9 +87,10 @@ class ModelState:
         """The names in the code that the search has met."""
         self.modules = list(model.modules())
         self._search(self.modules)
-        # Scales count as weights. A pipeline stage has those of the whole model, and may lack the room for copies.
-        scales = {id(each) for _, each in named_scales(model)} if self._arrays else set()
-        self._arrays = [each for each in self._arrays if id(each) not in scales]
+        # These count as weights. A pipeline stage has the scales of the whole model, and may lack the room for copies.
+        # And an 8-bit layer would keep a trial's copy as its weight.
+        weights = set(map(id, weight_parts(model))) if self._arrays else set()
+        self._arrays = [each for each in self._arrays if id(each) not in weights]
         self._parameter_ids = self._find_parameter_ids()
         self._global_setters = global_generator_setters()
 

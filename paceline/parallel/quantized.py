@@ -29,7 +29,7 @@ def keep_formats(model: nn.Module) -> None:
                 layer.bias.data = layer.bias.data.to(dtype)
             _CastBias(layer)
         if isinstance(layer, library.Linear8bitLt):
-            _ForgetMode(layer)
+            _ForgetCall(layer)
 
 
 class _CastBias(ForwardWrapper):
@@ -47,16 +47,18 @@ class _CastBias(ForwardWrapper):
             del vars(layer)["bias"]
 
 
-class _ForgetMode(ForwardWrapper):
-    """An 8-bit layer notes its mode at each call, which after an evaluation would look like an effect of the pass."""
+class _ForgetCall(ForwardWrapper):
+    """An 8-bit layer notes each call's mode and outliers, which would look like effects. No later call reads them."""
 
     def __call__(self, /, x: Tensor) -> Any:
         state: Any = self.module.state
-        before = state.is_training
+        was_training = state.is_training
+        outliers = state.idx
         try:
             return self.__wrapped__(x)
         finally:
-            state.is_training = before
+            state.is_training = was_training
+            state.idx = outliers
 
 
 def named_scales(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
@@ -68,6 +70,15 @@ def named_scales(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
             for key in ("absmax", "code", "offset", "SCB"):
                 if isinstance(scales := getattr(owner, key, None), Tensor):
                     yield f"{path}.{name}.{key}", scales
+
+
+def weight_parts(model: nn.Module) -> Iterator[Tensor]:
+    """Yield the attributes that belong to quantized weights: scales, and an 8-bit layer's second reference."""
+    yield from (scales for _, scales in named_scales(model))
+    for layer in model.modules():
+        for owner in _int8_owners(layer).values():
+            if getattr(owner, "CB", None) is not None:
+                yield owner.CB
 
 
 def weight_names(model: nn.Module) -> list[str]:
