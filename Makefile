@@ -146,7 +146,7 @@ newest-python:
 	$(NEWEST_INSTALL) --no-deps dp-accounting absl-py attrs
 	$(NEWEST)/python -m pytest -n 3 --tier fast
 	$(NEWEST_INSTALL) -e '.[huggingface]' trl
-	cd tests/versions && ../../$(NEWEST)/python -m pytest -n 2 --dist loadgroup
+	cd tests/versions && ../../$(NEWEST)/python -m pytest -n 2 --dist loadgroup -m "not oldest"
 
 ## make dist: build the sdist and the wheel in dist/, install each, and compare a Trainer run on two machines with one process
 dist: $(READY)

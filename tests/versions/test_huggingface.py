@@ -49,6 +49,7 @@ class Comparison:
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.oldest
 def test_the_oldest_versions_are_installed():
     for library in (libraries.TRANSFORMERS, libraries.ACCELERATE, libraries.PEFT, libraries.TRL):
         assert library.release == library.oldest
@@ -71,6 +72,7 @@ def test_a_trainer_resumes_from_the_runs_checkpoint_and_from_its_own(job, tmp_pa
     comparison.assert_equal("continued")
 
 
+@pytest.mark.oldest
 def test_a_federation_refuses_an_adapter_that_it_would_export_wrongly():
     from peft import LoraConfig, get_peft_model
 

@@ -31,13 +31,18 @@ def blocks(page, language):
     return re.findall(rf"```{language}[^\n]*\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
-def test_the_environment_is_the_declared_one():
+@pytest.mark.oldest
+def test_paceline_is_installed_beside_the_oldest_pytorch():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     major, minor = libraries.TORCH.oldest
     assert f"torch>={major}.{minor}" in project["dependencies"]
     assert torch.__version__.startswith(f"{major}.{minor}.")
-    assert f"Programming Language :: Python :: {sysconfig.get_python_version()}" in project["classifiers"]
     assert Path(paceline.__file__).is_relative_to(sysconfig.get_path("purelib"))
+
+
+def test_the_environment_is_the_declared_one():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert f"Programming Language :: Python :: {sysconfig.get_python_version()}" in project["classifiers"]
     assert shared_memory.is_available() or sys.platform != "linux"
     assert torch_private.missing_names() == []
 
