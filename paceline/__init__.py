@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from paceline import _aliases, log
+from paceline import log
 from paceline._version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ _MODULES = {
     "batch": "paceline.train.lr_scaling",
     "federated": "paceline.federated",
     "nn": "paceline.nn",
-    "ray": "paceline.integrations.ray",
-    "spark": "paceline.integrations.spark",
+    "ray": "paceline.ray",
+    "spark": "paceline.spark",
 }
 
 __all__ = [
@@ -80,7 +80,7 @@ def __getattr__(name: str) -> Any:
     if name in _MODULES:
         return importlib.import_module(_MODULES[name])
     if name not in _HOMES:
-        return _aliases.resolve(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_HOMES[name]), name)
 
 

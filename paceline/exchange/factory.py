@@ -7,7 +7,6 @@ from paceline.artifacts.events.time_breakdown import Meter
 from paceline.exchange.autotuned import AutotunedExchange
 from paceline.exchange.client.connection import Client
 from paceline.exchange.interfaces import Exchange
-from paceline.exchange.legacy import LegacyAdapter
 from paceline.exchange.local_sgd.worker import LocalSGD, LocalStepper
 from paceline.job import Job
 
@@ -19,8 +18,6 @@ def create_exchange(job: Job, client: Client, meter: Meter, stepper: LocalSteppe
     """
     stepper = stepper or LocalStepper()
     backend = importlib.import_module(f"paceline.exchange.{job.exchange.kind}").worker_side(job, client, meter)
-    if hasattr(backend, "come_back"):
-        backend = LegacyAdapter(backend)
     if job.uses_local_steps:
         return LocalSGD(job, client, meter, backend, stepper)
     return cast(Exchange, AutotunedExchange(job, client, meter, backend, stepper) if job.autotune else backend)

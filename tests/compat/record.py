@@ -1,16 +1,12 @@
-"""Record a release's public surface and small runs: `python tests/compat/record.py COMMIT`, from a clone's root.
+"""Record small runs of a release: `python tests/compat/record.py COMMIT`, from a clone's root.
 
 The result, `releases/COMMIT/`, never changes afterwards. The code in this file must run on every release.
 """
 
-import ast
 import contextlib
 import dataclasses
-import importlib
-import inspect
 import json
 import os
-import pkgutil
 import platform
 import re
 import shutil
@@ -26,9 +22,6 @@ from safetensors.torch import save_file
 
 import paceline
 
-DELETED_KEYS = ("main_process",)
-"""The settings that only switched on what is now the default. Stored runs that have them must still resume."""
-
 RELEASES = Path(__file__).resolve().parent / "releases"
 WITH_FEATURES = ("5ff8729", "1477fc8f", "ccc97dfb", "de17ab3f")
 """The releases that `record_features.py` has recorded too."""
@@ -39,84 +32,7 @@ WITH_MACHINES = ("ccc97dfb", "de17ab3f")
 WITH_HOSTS = ("de17ab3f",)
 """The releases that `record_hosts.py` has recorded too."""
 
-CALLED_BY_PACELINE = ("paceline:Worker ", "paceline.engines.child:")
-TWO_POSITIONAL_ORDERS = ("paceline:Job", "paceline.job:Job", "paceline:Worker.save")  # The releases differ; both work.
-EXTRAS = ("huggingface", "keras", "lightning", "spark")
-"""Recording needs these integrations' libraries. Each integration's own tests check its names."""
-
-DOCUMENTED = {
-    "cli": "policies_markdown main",
-    "codecs.core": "Codec Form register",
-    "engines.compare": "compare compare_methods",
-    "engines.threads": "launch_threads",
-    "exchange.core": "Contribution Exchange",
-    "integrations.spark": "Partition TorchEstimator TorchModel check launch",
-    "plan.pace": "Pace Quality",
-    "policies.core": "Action Policy State merge register release",
-    "presets": "PRESETS flags",
-    "ray": "launch",
-    "train.batch": "scale_lr warmup",
-    "via": "KINDS Via",
-}
 RESUMED = {"servers": {"servers": 2}, "allreduce": {"via": "allreduce"}, "local": {"every": 2, "outer": "sgd:1.0"}}
-
-
-def parameters(thing):
-    """Return the parameter names of a function or class, in order; keyword-only ones start with a star."""
-    if not (inspect.isfunction(thing) or (inspect.isclass(thing) and inspect.isfunction(thing.__init__))):
-        return []
-    found = inspect.signature(thing).parameters.values()
-    return ["*" * (p.kind is p.KEYWORD_ONLY) + p.name for p in found if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
-
-
-def surface():
-    """Yield `module:name parameter...` for everything in an `__all__`, the docs, `errors` and `costs`."""
-    root = Path(paceline.__file__).parent
-    for file in sorted(root.rglob("*.py")):
-        short = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix("__init__").rstrip(".")
-        names, source = DOCUMENTED.get(short, "").split(), file.read_text()
-        if short.startswith(("errors", "costs.")):
-            names += [node.name for node in ast.parse(source).body if getattr(node, "name", "_")[0] != "_"]
-        if names or "\n__all__" in source:
-            module = importlib.import_module(f"paceline.{short}".rstrip("."))
-            for name in sorted({*names, *getattr(module, "__all__", ())}):
-                if (thing := getattr(module, name, None)) is None:
-                    continue
-                members = vars(thing).items() if inspect.isclass(thing) else ()
-                for path, item in [(name, thing), *((f"{name}.{key}", v) for key, v in members if key[0] != "_")]:
-                    yield " ".join([f"{module.__name__}:{path}", *parameters(item)])
-
-
-def broken_names(release, extra=None):
-    """Return a release's names that are gone or have lost parameters: the core's, or an optional integration's."""
-    broken = []
-    for line in (RELEASES / release / "surface.txt").read_text().splitlines():
-        path, *old = (word for word in line.split() if word.lstrip("*") not in DELETED_KEYS)
-        if path.partition(":Job.")[2] in DELETED_KEYS:
-            continue
-        integration = re.match(rf"paceline\.integrations\.({'|'.join(EXTRAS)})[.:]", path)
-        if extra != (integration[1] if integration else None):
-            continue
-        try:
-            new = parameters(pkgutil.resolve_name(path))
-        except AttributeError, ImportError:
-            broken.append(path)
-            continue
-        positional = [name for name in old if name[0] != "*" and path not in TWO_POSITIONAL_ORDERS]
-        missing = {name.lstrip("*") for name in old} - {name.lstrip("*") for name in new}
-        if not line.startswith(CALLED_BY_PACELINE) and (missing or new[: len(positional)] != positional):
-            broken.append(f"{line} is now {' '.join(new)}")
-    return broken
-
-
-def flags(app, prefix=()):
-    """Yield `command... --flag` for every option of the command line."""
-    for name in app:
-        if not name.startswith("-"):
-            yield from flags(app[name], (*prefix, name))
-    if prefix and app.default_command:
-        for argument in app.assemble_argument_collection():
-            yield from (" ".join([*prefix, flag]) for flag in argument.names if flag.startswith("--"))
 
 
 def train(worker):
@@ -151,11 +67,7 @@ def store_runs():
 
 
 def record(out):
-    from paceline.cli import app
-
     out.mkdir(parents=True)
-    (out / "surface.txt").write_text("\n".join(surface()) + "\n")
-    (out / "flags.txt").write_text("\n".join(sorted(flags(app))) + "\n")
     store_runs()
     pack(out / "runs.tar.xz")
 

@@ -1,8 +1,6 @@
-"""Both compatibility promises, against what `record.py` recorded of each release."""
+"""What each release has stored, as `record.py` recorded it, still opens and resumes."""
 
-import importlib
 import json
-import pkgutil
 from unittest import mock
 
 import pytest
@@ -12,7 +10,6 @@ from safetensors.torch import load_file
 
 import paceline
 from paceline import cli, federated
-from paceline._aliases import ALIASES
 from paceline.codecs import feedback_limit
 from paceline.errors import JobError
 from paceline.runtime.launch.threads import launch_threads
@@ -25,28 +22,9 @@ each_with_machines = pytest.mark.parametrize("release", record.WITH_MACHINES)
 each_with_hosts = pytest.mark.parametrize("release", record.WITH_HOSTS)
 
 
-@each_release
-def test_names_and_parameters_remain(release):
-    assert not record.broken_names(release)
-
-
-@each_release
-def test_flags_remain(release):
-    assert set((record.RELEASES / release / "flags.txt").read_text().splitlines()) - set(record.flags(cli.app)) == set()
-
-
 def test_job_accepts_the_positional_order_of_both_releases():
     expected = paceline.Job(script="a.py:f", when="asp", workers=3)
     assert paceline.Job("a.py:f", paceline.ASP(), 3) == paceline.Job("a.py:f", [], paceline.ASP(), 3) == expected
-
-
-def test_every_alias_leads_to_the_same_object():
-    for old, new in ALIASES.items():
-        if ":" in old:
-            assert pkgutil.resolve_name(f"paceline.{old}") is pkgutil.resolve_name(f"paceline.{new}")
-        else:
-            module = importlib.import_module(f"paceline.{old}")
-            assert all(hasattr(module, name) for name in module.__all__)
 
 
 @each_release

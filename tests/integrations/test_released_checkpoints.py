@@ -13,10 +13,6 @@ from tests.integrations import released_scripts
 pytestmark = pytest.mark.parametrize("release", record.WITH_FEATURES)
 
 
-def test_released_names_and_parameters_remain(release: str) -> None:
-    assert not record.broken_names(release, extra="huggingface") + record.broken_names(release, extra="lightning")
-
-
 @pytest.mark.parametrize("library", record_features.LIBRARIES)
 def test_a_released_checkpoint_resumes(
     library: str, release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

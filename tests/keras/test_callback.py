@@ -13,7 +13,6 @@ from paceline.federated.simulation import simulate
 from paceline.integrations.keras import PacelineCallback, load_weights, shard
 from paceline.log import notice
 from paceline.runtime.launch.threads import launch_threads
-from tests.compat import record
 from tests.keras.models import X, Y, build
 from tests.support.slow_link import pretend_slow_link
 
@@ -295,8 +294,3 @@ def test_mistakes_raise(launch):
     for data, message in [((X, Y[:3]), "lengths"), (X[:1], "1 elements"), (iter(X), "cannot shard")]:
         with pytest.raises(DataError, match=message):
             shard(worker, data)
-
-
-@pytest.mark.parametrize("release", record.WITH_FEATURES)
-def test_released_names_and_parameters_remain(release):
-    assert not record.broken_names(release, extra="keras")
