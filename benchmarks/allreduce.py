@@ -15,12 +15,12 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.harness import Pair, answer, free_port, interleave, row
-from paceline.comm import transport
-from paceline.comm.emulation import namespaces
 from paceline.costs.collectives import ring_all_reduce
 from paceline.costs.units import BitsPerSecond, Bytes, Count
-from paceline.exchange.groups.native.group import NativeGroup
-from paceline.exchange.groups.native.peer_links import PeerEndpoint
+from paceline.links import transport
+from paceline.links.emulation import namespaces
+from paceline.workers.groups.native.group import NativeGroup
+from paceline.workers.groups.native.peer_links import PeerEndpoint
 
 TOKEN = b"benchmark" * 4
 PORT, STORE_PORT = 7000, 7001

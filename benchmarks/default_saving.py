@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader
 
 from benchmarks import scaling_runs
 from benchmarks.harness import Unavailable, row
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.support.raw_events import stream
 
 WIDTH, BLOCKS, BATCH, SLEEP_S = 256, 4, 8, 0.008

@@ -13,14 +13,14 @@ from typing import Any
 
 from benchmarks import perceptron
 from benchmarks.perceptron import BATCH, MODELS, STEPS
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.cpu_steal import describe_steal
-from paceline.artifacts.report.prediction_error import Calibration, compare, measured
-from paceline.comm.emulation import namespaces
 from paceline.costs import hardware
+from paceline.links.emulation import namespaces
 from paceline.plan.measure import host_profile, model_step
 from paceline.plan.measure.short_run import in_run, short_run
 from paceline.simulate.prediction import prediction_log
+from paceline.store.events import event_types as ev
+from paceline.store.events.cpu_steal import describe_steal
+from paceline.store.events.prediction_error import Calibration, compare, measured
 
 SECONDS = 2.0
 HOW = (

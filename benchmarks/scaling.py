@@ -9,7 +9,7 @@ from typing import Any
 from benchmarks.harness import Unavailable, row
 from benchmarks.scaling_jobs import POWERSGD_RANK, Recipe
 from benchmarks.scaling_runs import Result, ddp, plain, post_local_sgd, served
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 
 Rows = Iterator[dict[str, Any]]
 

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 import paceline
 from benchmarks.scaling_jobs import Recipe, held_out_loss
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from paceline.model import allocator
 from tests.support.raw_events import stream
 

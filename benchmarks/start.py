@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from benchmarks.harness import interleave, row
-from paceline.artifacts.events.event_log import Event
-from paceline.runtime.process.fork_client import ensure_fork_server
+from paceline.launching.processes.fork_client import ensure_fork_server
+from paceline.store.events.event_log import Event
 from tests.support.raw_events import read
 
 DIGITS = Path(__file__).parents[1] / "examples" / "digits.toml"

@@ -13,9 +13,9 @@ import msgspec
 
 from benchmarks.harness import Unavailable, row
 from benchmarks.scaling_runs import LATENCY_S
-from paceline.comm import transport
-from paceline.comm.emulation import namespaces
-from paceline.comm.transport.address import tune
+from paceline.links import transport
+from paceline.links.emulation import namespaces
+from paceline.links.transport.address import tune
 
 PAUSE_S = 2.0
 WARM_UP = 2

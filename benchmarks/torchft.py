@@ -22,7 +22,7 @@ from torch import nn
 
 import paceline
 from benchmarks.harness import Pair, Unavailable, answer, interleave, row
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 
 WIDTH, LAYERS, BATCH = 900, 3, 32
 """The model has 2.4 million parameters."""

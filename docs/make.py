@@ -25,8 +25,8 @@ from paceline.config.presets import PRESETS, flags
 from paceline.federated import algorithms
 from paceline.federated.simulation import Options
 from paceline.plan.calc.command import app as calc
-from paceline.runtime.api.serve import Serving
-from paceline.runtime.compare.runner import Compared
+from paceline.run.api.serve import Serving
+from paceline.run.compare.runner import Compared
 from paceline.train.base_worker import BaseWorker
 from paceline.train.weight_average import WeightAverage
 from paceline.train.worker import Joined

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 import paceline
 from examples.bytes_lm import GPT, NOTHING, data, loss_of
 from paceline import job
-from paceline.runtime.compare.runner import compare_methods
+from paceline.run.compare.runner import compare_methods
 
 DEFAULTS = {
     "megabytes": 0.15,

@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, LlamaForCausalLM
 
 import paceline
-from paceline.artifacts.events.peak_memory import peak_bytes
 from paceline.model.allocator import release_freed_tensors
+from paceline.store.events.peak_memory import peak_bytes
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DEFAULTS = {"model": MODEL, "steps": 4, "batch": 2, "length": 32, "lr": 2e-5}

@@ -3,13 +3,14 @@
 import os
 import sys
 
-from paceline.spark import TorchEstimator
 from pyspark.ml import Pipeline
 from pyspark.ml.feature import MaxAbsScaler
 from pyspark.ml.linalg import Vectors
 from pyspark.sql import SparkSession
 from sklearn.datasets import load_digits
 from torch import nn
+
+from paceline.spark import TorchEstimator
 
 
 def network() -> nn.Module:

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from paceline import log
 from paceline._version import __version__ as __version__
+from paceline.utils import log
 
 if TYPE_CHECKING:
     from paceline import nn
-    from paceline.artifacts.run import Run
     from paceline.config.server_placement import Servers, servers
-    from paceline.distributed.gradient_hook import compress_gradients
+    from paceline.ddp.backend.gradient_hook import compress_gradients
     from paceline.errors import PacelineError
     from paceline.job import Job
-    from paceline.parallel.file_backed import file_backed_parameters
+    from paceline.model.file_backed import file_backed_parameters
     from paceline.policies import ASP, BSP, SSP, Quorum
-    from paceline.runtime.api.join import join
-    from paceline.runtime.api.launch import launch
-    from paceline.runtime.api.serve import serve
-    from paceline.runtime.compare.runner import compare
+    from paceline.run.api.join import join
+    from paceline.run.api.launch import launch
+    from paceline.run.api.serve import serve
+    from paceline.run.compare.runner import compare
+    from paceline.store.run import Run
     from paceline.train import lr_scaling as batch
     from paceline.train.worker import Worker
 
 log.configure()
 
 _HOMES = {
-    "compare": "paceline.runtime.compare.runner",
-    "compress_gradients": "paceline.distributed.gradient_hook",
-    "file_backed_parameters": "paceline.parallel.file_backed",
-    "join": "paceline.runtime.api.join",
-    "launch": "paceline.runtime.api.launch",
-    "serve": "paceline.runtime.api.serve",
-    "Run": "paceline.artifacts.run",
+    "compare": "paceline.run.compare.runner",
+    "compress_gradients": "paceline.ddp.backend.gradient_hook",
+    "file_backed_parameters": "paceline.model.file_backed",
+    "join": "paceline.run.api.join",
+    "launch": "paceline.run.api.launch",
+    "serve": "paceline.run.api.serve",
+    "Run": "paceline.store.run",
     "PacelineError": "paceline.errors",
     "Job": "paceline.job",
     "ASP": "paceline.policies",

@@ -15,7 +15,7 @@
 | 130, 143 | ended by Ctrl-C or `paceline stop`, or by SIGTERM without a checkpoint |
 """
 
-from paceline.advice import reworded
+from paceline.utils.advice import reworded
 
 ACCEPT_FIX = "To continue with the change on purpose, resume with --accept-changes"
 

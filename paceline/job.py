@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from paceline.comm.emulation import NetworkSpec
 from paceline.config import parallel as parallelism
 from paceline.config import presets, server_placement, validation, values
 from paceline.config.backends import Machines, Via, parse
@@ -23,8 +22,9 @@ from paceline.config.server_placement import Servers, to_plain
 from paceline.config.values import label, policy
 from paceline.costs.units import Seconds
 from paceline.errors import JobError, SettingWarning, nearest
+from paceline.links.emulation import NetworkSpec
 from paceline.policies import BSP, Policy
-from paceline.user_input import canonical, parse_nested, read_toml
+from paceline.utils.user_input import canonical, parse_nested, read_toml
 
 DOCUMENTED_NAMES = {"on_loss": "on_failure"}
 """Settings whose stored name differs from the documented one. Both are accepted everywhere."""

@@ -14,8 +14,8 @@ import pytest
 import torch
 from hypothesis import settings
 
-from paceline import advice
-from paceline.runtime.process import fork_client
+from paceline.launching.processes import fork_client
+from paceline.utils import advice
 from tests import tiers
 
 torch.set_num_threads(1)

@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), ROOT / "benchmarks/README.md", ROOT / "examples/README.md", *DOCS.rglob("*.md")])
 SOURCE_FOLDERS = ("paceline", "tests", "benchmarks", "examples", "docs")
-CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/exchange/KIND.py"}
+CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/workers/KIND.py"}
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
@@ -42,7 +42,7 @@ def test_links_and_anchors_exist(page: Path) -> None:
 @each_page
 def test_source_paths_exist(page: Path) -> None:
     """A path starts at the repository's root or, in inline code, at one of paceline's packages."""
-    text = re.sub(r"examples/s\b", "", page.read_text("utf-8"))  # a unit, not a path
+    text = re.sub(r"examples/s\b|`run/\w+`", "", page.read_text("utf-8"))  # a unit and a tracker's tags, not paths
     packages = "|".join(path.parent.name for path in ROOT.glob("paceline/*/__init__.py"))
     paths = set(re.findall(rf"(?<![\w/.])(?:{'|'.join(SOURCE_FOLDERS)})/[\w./-]*\w", text))
     paths |= {f"paceline/{path}" for path in re.findall(rf"`((?:{packages})/[\w./]*)`", text)}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import paceline
-from paceline.log import ignoring_errors
+from paceline.utils.log import ignoring_errors
 
 BROAD = {"Exception", "BaseException"}
 REPORTING_CALLS = {"exception", "handleError", "print_exc", "format_exc"}
@@ -46,7 +46,7 @@ def test_no_error_is_dropped_unlogged() -> None:
         for file in sorted(package.rglob("*.py"))
         for line in silent_lines(file.read_text("utf-8"))
     ]
-    assert not silent, "catch a narrower class, log with exc_info=True, or use paceline.log.ignoring_errors"
+    assert not silent, "catch a narrower class, log with exc_info=True, or use paceline.utils.log.ignoring_errors"
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ import socket, sys, types
 import ssl, uuid
 
 sys.platform = "darwin"
-from paceline.comm.transport import address, link
+from paceline.links.transport import address, link
 from paceline.errors import AddressError
 
 address.parse("unix:" + "/" * 103)

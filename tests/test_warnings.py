@@ -10,9 +10,9 @@ from pathlib import Path
 from rich.console import Console
 
 import paceline
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.live.progress import Progress
-from paceline.log import PREFIX, notice
+from paceline.monitor.live.progress import Progress
+from paceline.store.events.event_log import EventLog
+from paceline.utils.log import PREFIX, notice
 
 LIMIT = 220
 """Characters, without the values that are filled in. Aim for 200, and move the detail to the docs."""

@@ -19,8 +19,8 @@ from typing import Any
 from benchmarks.faults import cluster
 from benchmarks.faults.trial import BACKENDS, Plan, run_trial
 from benchmarks.harness import Unavailable, row
-from paceline.comm.emulation import namespaces
 from paceline.config.cpu_count import cores
+from paceline.links.emulation import namespaces
 
 TRIALS, LONG = 100, 400
 

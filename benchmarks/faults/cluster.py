@@ -25,12 +25,13 @@ from unittest import mock
 
 from benchmarks.faults import workload
 from paceline import cli
-from paceline.comm.emulation import namespaces
 from paceline.config.parallel import DIMENSIONS
 from paceline.errors import AddressError, Suspended, WorkerLost
-from paceline.runtime.cluster import invitation
-from paceline.runtime.launch import follower_processes
-from paceline.runtime.process import fork_client, fork_server, setup
+from paceline.launching.cluster import invitation
+from paceline.launching.processes import fork_client, setup
+from paceline.links.emulation import namespaces
+from paceline.run.launcher import follower_processes
+from paceline.run.session import fork_server
 from tests.support.raw_events import stream
 
 STARTED = "--- started ---"
@@ -43,10 +44,10 @@ def warm_up(needs_trainer: bool) -> None:
     setup.use_threads(1)
     fork_server.warm_up()
     for name in ("join", "launch", "serve"):
-        importlib.import_module(f"paceline.runtime.api.{name}")
+        importlib.import_module(f"paceline.run.api.{name}")
     for name in ("allreduce", "servers", "shared"):
-        importlib.import_module(f"paceline.exchange.{name}.worker")
-    importlib.import_module("paceline.parallel.split_model")
+        importlib.import_module(f"paceline.workers.{name}.worker")
+    importlib.import_module("paceline.split.split_model")
     if needs_trainer:
         importlib.import_module("paceline.integrations.huggingface.trainer")
     gc.freeze()

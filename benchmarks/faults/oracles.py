@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.faults.workload import BATCH, EPOCHS, EXAMPLES, magnitudes
-from paceline.artifacts.run import Run
+from paceline.store.run import Run
 from tests.support.kills import examples
 from tests.support.raw_events import stream
 

@@ -11,8 +11,8 @@ from typing import Any
 from benchmarks.faults import oracles, workload
 from benchmarks.faults.cluster import Cluster
 from benchmarks.faults.workload import RECOVERED
-from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.run import Run
+from paceline.store.checkpoints import checkpoint_folder
+from paceline.store.run import Run
 from tests.support.raw_events import stream
 
 LEASE_S = 3.0

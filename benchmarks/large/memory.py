@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from benchmarks.harness import row
 from benchmarks.large.limited import Limited, new_cgroup, wait
 from benchmarks.large.models import ROWS, SAVED_STEPS, STEPS, TOKENS, Llama
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.store.checkpoints import checkpoint_folder
 from tests.support.raw_events import stream
 
 Rows = Iterator[dict[str, Any]]
@@ -66,9 +66,7 @@ class Trial(contextlib.ExitStack):
         self._servers: dict[Limited, int] = {}
         self._attempts: list[list[Limited]] = []
         (folder / "recipe.json").write_text(json.dumps({"method": recipe.method, "base": str(folder / "base")}))
-        self._imports = self._finish(
-            "imports", "-c", f"import {WORKLOAD}, paceline.split_worker.loop.worker"
-        ).peak_bytes()
+        self._imports = self._finish("imports", "-c", f"import {WORKLOAD}, paceline.split.loop.worker").peak_bytes()
 
     def train_alone(self) -> None:
         plain = self._finish("plain", "-c", f"from {WORKLOAD} import train; train()")
@@ -114,7 +112,7 @@ class Trial(contextlib.ExitStack):
         yield _row("memory of the server", grown, "twice the largest tensor", 2 * self._tensor_bytes, how)
 
     def export_rows(self) -> Rows:
-        imports = self._finish("export-imports", "-c", "import paceline.artifacts.export, paceline.cli").peak_bytes()
+        imports = self._finish("export-imports", "-c", "import paceline.store.export, paceline.cli").peak_bytes()
         allowed, peaks = 2 * self._tensor_bytes, []
         for out in ("exported", "whole.safetensors"):
             words = "-m", "paceline", "export", str(self._run), out

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from benchmarks.harness import Unavailable
 from benchmarks.paced.jobs import POWERSGD_EXACT_STEPS, POWERSGD_WARMUP_STEPS, Scenario
 from benchmarks.pooled.runs import ENVIRONMENT, KEEP_FREED_MEMORY, LIMIT_S, LONG_BURST_S, ROOT, CommandFailed
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.support import ssh_server
 from tests.support.raw_events import stream
 from tests.support.terminals import Terminal

@@ -18,7 +18,7 @@ from benchmarks.harness import Unavailable
 from benchmarks.pooled.tasks import BUILT_HERE, MODELS, Recipe
 from benchmarks.pooled.workload import MACHINE_VARIABLE, POLL_S
 from benchmarks.scaling_runs import BITS_PER_S, LATENCY_S
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from paceline.model import allocator
 from tests.support.raw_events import stream
 

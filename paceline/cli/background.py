@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from paceline.runtime.launch import detach
+from paceline.launching import detach
 
 if TYPE_CHECKING:
-    from paceline.runtime.ddp.launcher import DdpLauncher
-    from paceline.runtime.launch.launcher import Launcher
+    from paceline.ddp.launcher import DdpLauncher
+    from paceline.run.launcher.launcher import Launcher
 
 
 def serve(
@@ -37,7 +37,7 @@ def serve(
 
 def serve_announcer() -> Callable[[Launcher | DdpLauncher], None]:
     """Return the launcher's `on_ready`. A detached server leaves the printing to the command that started it."""
-    from paceline.runtime.api.serve import join_instructions, print_join_command
+    from paceline.run.api.serve import join_instructions, print_join_command
 
     ready = detach.ReadySignal()
 
@@ -50,7 +50,7 @@ def serve_announcer() -> Callable[[Launcher | DdpLauncher], None]:
 
 def join(words: Sequence[str], flags: Mapping[str, object], log_folder: Path = Path("runs")) -> int:
     """Find the invitation while there is a terminal to prompt on, and start the worker in the background."""
-    from paceline.runtime.cluster import invitation
+    from paceline.launching.cluster import invitation
 
     has_place = bool(words) and invitation.is_run_location(words[0])
     variables = {invitation.VARIABLE: str(invitation.find(words[0] if has_place else ""))}

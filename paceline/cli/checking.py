@@ -16,7 +16,7 @@ from paceline.errors import JobError
 
 if TYPE_CHECKING:
     from paceline.job import Job
-    from paceline.runtime.launch.launcher import Launcher
+    from paceline.run.launcher.launcher import Launcher
 
 
 def check(
@@ -38,14 +38,14 @@ def check(
         fix = "check on this machine without --hosts, or add --listen and use `paceline join` on the others"
         raise JobError(f"hosts = {','.join(job.hosts)}, but `paceline check` starts no machines over ssh", fix)
     if target and job.machines == 1 and not job.command:
-        from paceline.runtime.check import runner
+        from paceline.check import runner
 
         with Console(stderr=True).status("checking"):
             report = runner.check(job, steps)
         print(report.to_json() if json_ else report)
         return report.exit_code
 
-    from paceline.runtime.check.command.runner import check_command
+    from paceline.check.command.runner import check_command
 
     report, path = check_command(_with_command(job), steps, wait_s, _showing, _print_join_command)
     print(report.to_json() if json_ else report, flush=True)
@@ -70,8 +70,8 @@ def _job_of_command(sets: list[str]) -> Job:
 def _with_command(job: Job) -> Job:
     """Turn a train function into the command that calls it."""
     from paceline import job as jobs
-    from paceline.runtime.program import command
-    from paceline.runtime.script.loading import parse, verify
+    from paceline.launching.program import command
+    from paceline.launching.script.loading import parse, verify
 
     if not job.script:
         return job
@@ -93,7 +93,7 @@ def _showing(title: str, describe: Callable[[], str]) -> Iterator[None]:
 
 
 def _print_join_command(launcher: Launcher) -> None:
-    from paceline.runtime.api.serve import join_instructions
+    from paceline.run.api.serve import join_instructions
 
     console = Console(stderr=True, markup=False, highlight=False, emoji=False, soft_wrap=True)
     console.print(join_instructions(launcher, shows_invitation=console.is_terminal))

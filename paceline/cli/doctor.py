@@ -16,7 +16,7 @@ from paceline.cli.shared import Json, plain_console
 from paceline.errors import AddressError, JobError
 
 if TYPE_CHECKING:
-    from paceline.runtime.doctor.findings import Finding
+    from paceline.launching.doctor.findings import Finding
 
 PYTORCH_S = 10.0
 
@@ -35,8 +35,8 @@ def doctor(
     The invitation is found as for `join`: WHERE is HOST:PORT or a file, and can be omitted. Without an invitation, only
     this machine is tested. The exit code is 7 if the connection fails, and 2 if this machine cannot train.
     """
-    from paceline.runtime.doctor.connection import check_connection
-    from paceline.runtime.doctor.machine import check_machine
+    from paceline.launching.doctor.connection import check_connection
+    from paceline.launching.doctor.machine import check_machine
 
     server = _find_server(where, key)
     with ThreadPoolExecutor(1) as pool:
@@ -54,7 +54,7 @@ def doctor(
 
 def _find_server(where: str, key: str) -> tuple[str, bytes] | None:
     """Return the address and token to test, if the user has given any."""
-    from paceline.runtime.cluster import invitation
+    from paceline.launching.cluster import invitation
 
     if key:
         from paceline.federated.deployment import keys

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from paceline.cli.commands import app
 from paceline.errors import JobError, PacelineError, SettingWarning, exit_message
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 OWN_FLAGS = {
     "run": ["--set", "--resume", "--new-invitation", "--detach", "--devices", "--memory", "--json", "--help", "-h"],
@@ -45,8 +45,8 @@ def main(argv: Sequence[str] | None = None) -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")  # An unprintable character must not end a run.
     if is_supported and set(argv[:1]) & FORKING_COMMANDS and not {"--help", "-h", "--detach"} & set(argv):
-        from paceline.runtime.cluster import launcher_environment
-        from paceline.runtime.process import fork_client
+        from paceline.launching.cluster import launcher_environment
+        from paceline.launching.processes import fork_client
 
         if launcher_environment.is_standalone(os.environ):
             fork_client.ensure_fork_server()  # It imports PyTorch while the job is parsed.
@@ -91,8 +91,8 @@ def _restart_if_needed(argv: Sequence[str]) -> None:
     will be a worker."""
     needed = {} if codecs.lookup(sys.getfilesystemencoding()).name == "utf-8" else {"PYTHONUTF8": "1"}
     if {"join", "train"} & set(argv[:1]):
-        from paceline.runtime.cluster import launcher_environment
-        from paceline.runtime.process.interpreter import hash_seed_variables
+        from paceline.launching.cluster import launcher_environment
+        from paceline.launching.processes.interpreter import hash_seed_variables
 
         is_worker = argv[0] == "join" or not launcher_environment.is_standalone(os.environ)
         needed |= hash_seed_variables() if is_worker else {}

@@ -15,8 +15,6 @@ from typing import Annotated, Any, TextIO, cast
 from cyclopts import App, Parameter
 
 from paceline import federated
-from paceline.artifacts.events.best_effort_file import to_json
-from paceline.artifacts.live.best_effort_stderr import BestEffortStderr
 from paceline.cli import settings_help
 from paceline.config.values import convert, field_types
 from paceline.errors import JobError, Suspended
@@ -25,8 +23,10 @@ from paceline.federated.deployment.site_file import limits_from
 from paceline.federated.settings import SYNONYMS
 from paceline.federated.simulation import Options
 from paceline.job import toml_value
-from paceline.runtime.process.setup import fast_exit
-from paceline.user_input import canonical, read_toml
+from paceline.launching.processes.setup import fast_exit
+from paceline.monitor.live.best_effort_stderr import BestEffortStderr
+from paceline.store.events.best_effort_file import to_json
+from paceline.utils.user_input import canonical, read_toml
 
 logger = logging.getLogger(__name__)
 

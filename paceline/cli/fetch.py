@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from paceline.cli import background
-from paceline.runtime.cluster import invitation
-from paceline.runtime.project.fetch import fetch_project
-from paceline.runtime.project.rules import OVER_SSH, STARTED_IN
+from paceline.launching.cluster import invitation
+from paceline.launching.project.fetch import fetch_project
+from paceline.launching.project.rules import OVER_SSH, STARTED_IN
 
 PATH_FLAGS = ("mirror", "stage-folder")
 

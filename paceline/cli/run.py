@@ -12,12 +12,12 @@ from cyclopts import Parameter
 from paceline.cli.shared import Json, Resume, Sets, plain_console
 from paceline.cli.training import Detach, NewInvitation, job_from_arguments, show_run
 from paceline.errors import JobError
-from paceline.log import notice
-from paceline.user_input import read_toml
+from paceline.utils.log import notice
+from paceline.utils.user_input import read_toml
 
 if TYPE_CHECKING:
     from paceline.job import Job
-    from paceline.runtime.launch.machine_options import MachineOptions
+    from paceline.launching.machine_options import MachineOptions
 
 DEFAULT_MACHINES = 2
 
@@ -44,9 +44,9 @@ def run(
     For a program that is written for torchrun, use --ddp --workers 2.
     """
     from paceline.cli import background
-    from paceline.runtime.api.run import program_launcher
-    from paceline.runtime.launch.machine_options import MachineOptions
-    from paceline.runtime.ssh.remote_hosts import RemoteHosts
+    from paceline.launching.machine_options import MachineOptions
+    from paceline.launching.ssh.remote_hosts import RemoteHosts
+    from paceline.run.api.run import program_launcher
 
     machine = MachineOptions.parse(memory, "", devices)
     job = _job(job_file, set_ or [], resume, machine.devices or 1)
@@ -75,12 +75,12 @@ def run(
 
 
 def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
-    from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.report.summary_tables import print_text
-    from paceline.artifacts.watch.formatting import ranks_summary
-    from paceline.artifacts.watch.monitor import Monitor
     from paceline.cli import background
-    from paceline.runtime.ddp.launcher import DdpLauncher
+    from paceline.ddp.launcher import DdpLauncher
+    from paceline.monitor.report.summary_tables import print_text
+    from paceline.monitor.watch.formatting import ranks_summary
+    from paceline.monitor.watch.monitor import Monitor
+    from paceline.store.events.best_effort_file import to_json
 
     launcher = DdpLauncher(job, machine, background.serve_announcer())
     launcher.run()
@@ -132,7 +132,7 @@ def _build(job_file: str, sets: list[str]) -> Job:
 
 def _check_mode(job_file: str, sets: list[str], given: Mapping[str, Any], default_count: int) -> None:
     """Raise JobError, with the right command, if a setting needs workers or another number of machines."""
-    from paceline.runtime.launch import modes
+    from paceline.run.launcher import modes
 
     machines = str(given.get("machines", default_count)).rpartition(":")[2].strip()
     workers = max(int(machines), 2) if machines.isdecimal() else default_count
@@ -150,7 +150,7 @@ def _check_mode(job_file: str, sets: list[str], given: Mapping[str, Any], defaul
 
 def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int) -> Job:
     """Fill in the settings that `hosts` implies, unless the user has given them."""
-    from paceline.runtime.ssh import counting
+    from paceline.launching.ssh import counting
 
     is_stored = bool(resume) and not job_file.lower().endswith(".toml")
     return counting.with_hosts(job, set(_given(job_file, sets)), devices, is_stored)

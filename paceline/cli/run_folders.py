@@ -11,12 +11,12 @@ from paceline.errors import JobError
 
 def show(folder: str, /, *, json_: Json = False) -> int:
     """Summarise and plot a run. FOLDER is runs/NAME."""
-    from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.events.event_types import Arrangement, Job
-    from paceline.artifacts.events.reader import last, replay
-    from paceline.artifacts.live.progress import CONTROL
-    from paceline.artifacts.report import machines, plots, summary_tables
-    from paceline.artifacts.report.summary import load_summary
+    from paceline.monitor.live.progress import CONTROL
+    from paceline.monitor.report import machines, plots, summary_tables
+    from paceline.store.events.best_effort_file import to_json
+    from paceline.store.events.event_types import Arrangement, Job
+    from paceline.store.events.reader import last, replay
+    from paceline.store.events.summary import load_summary
 
     if not (Path(folder) / "events").is_dir():
         raise JobError(f"{folder!r} is not a run folder", "give runs/NAME, a folder with events in it")
@@ -55,7 +55,7 @@ def export(folder: str, out: str, /, *, best: Annotated[bool, Parameter(negative
         out: The file or folder to write.
         best: Write a federation's best model, as chosen by its `maximize` or `minimize` setting.
     """
-    from paceline.artifacts.export import export as write
+    from paceline.store.export import export as write
 
     run = _federated_run(folder)
     if best and not run:

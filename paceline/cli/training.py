@@ -12,8 +12,8 @@ from paceline.cli.shared import Json, Resume, Sets, plain_console
 from paceline.errors import JobError
 
 if TYPE_CHECKING:
-    from paceline.artifacts.run import Run
     from paceline.job import Job
+    from paceline.store.run import Run
 
 Detach = Annotated[bool, Parameter(negative=(), help="Continue in the background, with the output in a log file.")]
 NewInvitation = Annotated[bool, Parameter(negative=(), help="With --resume, revoke the old invitation.")]
@@ -24,7 +24,7 @@ def train(target: str = "", /, *, resume: Resume = "", set_: Sets = None, json_:
 
     TARGET is a job file (JOB.toml) or a train function (script.py:function). With --resume it can be omitted.
     """
-    from paceline.runtime.api.launch import launch
+    from paceline.run.api.launch import launch
 
     show_run(launch(job_from_arguments(target, set_, resume), progress=True, resume=resume), json_)
     return 0
@@ -47,7 +47,7 @@ def serve(
     """
     from paceline import job as jobs
     from paceline.cli import background
-    from paceline.runtime.api import serve as serving
+    from paceline.run.api import serve as serving
 
     job = (
         job_from_arguments(target, set_, resume)
@@ -111,13 +111,13 @@ def join(
         from paceline.cli import background
 
         return background.join(words, own)
-    from paceline.runtime.api.run import join_if_command
-    from paceline.runtime.launch.machine_options import MachineOptions
+    from paceline.launching.machine_options import MachineOptions
+    from paceline.run.api.run import join_if_command
 
     options = MachineOptions.parse(memory, stage_folder, devices)
     if join_if_command(words, rank, split, options, mirror):
         return 0
-    from paceline.runtime.api import join as joining
+    from paceline.run.api import join as joining
 
     return joining.run(words, rank, split, options, mirror)
 
@@ -127,7 +127,7 @@ def invite(folder: str = "", /) -> int:
 
     FOLDER is runs/NAME, by default the newest. Keep the invitation secret: anyone who has it can join.
     """
-    from paceline.runtime.cluster import invitation
+    from paceline.launching.cluster import invitation
 
     print(invitation.of_run(folder))
     return 0
@@ -144,7 +144,7 @@ def stop(
     FOLDER is runs/NAME, by default the only run that is training. On a machine with only a `paceline join --detach`,
     or given its log file, that process leaves the run as after SIGTERM.
     """
-    from paceline.runtime.launch import stop_request
+    from paceline.launching import stop_request
 
     if not wait_s >= 0:
         raise JobError(f"--wait-s {wait_s}", "give 0 or more seconds")
@@ -173,8 +173,8 @@ def compare(
     json_: Json = False,
 ) -> int:
     """Run a job with every combination of the given settings, and compare time, loss and traffic."""
-    from paceline.runtime.compare import grid as grids
-    from paceline.runtime.compare.runner import compare_methods
+    from paceline.run.compare import grid as grids
+    from paceline.run.compare.runner import compare_methods
 
     axes = {key: values for key, values in (("preset", preset), ("when", when)) if values}
     for key, values in grids.axes(grid or []).items():
@@ -208,8 +208,8 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
             "no training script or job file was given", "give a job file, script.py:function, or --resume runs/NAME"
         )
     if resume and not target.lower().endswith(".toml"):
-        from paceline.artifacts.checkpoints.checkpoint_folder import check_run_folder
-        from paceline.artifacts.resume_undo import undo_killed
+        from paceline.store.checkpoints.checkpoint_folder import check_run_folder
+        from paceline.store.resume_undo import undo_killed
 
         check_run_folder(Path(resume))
         undo_killed(Path(resume))
@@ -220,9 +220,9 @@ def job_from_arguments(target: str, sets: list[str] | None, resume: str = "") ->
 
 
 def show_run(run: Run, as_json: bool) -> None:
-    from paceline.artifacts.events.best_effort_file import to_json
-    from paceline.artifacts.report import machines, summary_tables
-    from paceline.artifacts.report.summary import load_summary
+    from paceline.monitor.report import machines, summary_tables
+    from paceline.store.events.best_effort_file import to_json
+    from paceline.store.events.summary import load_summary
 
     summary = load_summary(run.folder)
     if as_json:

@@ -7,12 +7,12 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.console import Console
 
-from paceline.artifacts.events.best_effort_file import to_json
-from paceline.artifacts.watch import terminal
-from paceline.artifacts.watch.monitor import Monitor
-from paceline.artifacts.watch.web import WebServer
 from paceline.errors import JobError
-from paceline.log import notice
+from paceline.monitor.watch import terminal
+from paceline.monitor.watch.monitor import Monitor
+from paceline.monitor.watch.web import WebServer
+from paceline.store.events.best_effort_file import to_json
+from paceline.utils.log import notice
 
 Switch = Annotated[bool, Parameter(negative=())]
 

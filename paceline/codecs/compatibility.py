@@ -4,10 +4,10 @@ from typing import Any
 
 from paceline.codecs.core import REGISTRY, parse
 from paceline.codecs.sums import can_sum
-from paceline.comm.collectives import gossip_graphs
 from paceline.config import backends
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import JobError
+from paceline.links.collectives import gossip_graphs
 
 
 def check(job: Any) -> None:

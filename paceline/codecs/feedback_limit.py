@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from paceline.torch_private import foreach_norm
+from paceline.utils.torch_private import foreach_norm
 
 TOLERATED_FALL = 4.0
 """A gradient that is at most this many times smaller than the source norm gets the whole residual. Ordinary batches

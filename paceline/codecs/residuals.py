@@ -8,7 +8,7 @@ from torch import Tensor
 
 from paceline.codecs import feedback_limit
 from paceline.codecs.sums import RESIDUAL_DTYPE
-from paceline.torch_private import foreach_mul
+from paceline.utils.torch_private import foreach_mul
 
 Key = tuple[int, int]
 """The index of a tensor or a bucket, and the number of its slice."""

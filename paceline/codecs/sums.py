@@ -14,7 +14,7 @@ from paceline.codecs.core import Codec, Form, parse
 from paceline.codecs.half import DTYPES, Half
 from paceline.codecs.quantization import TINY, Blockwise, Int2, Quantized
 from paceline.errors import FrameError
-from paceline.torch_private import foreach_copy_
+from paceline.utils.torch_private import foreach_copy_
 
 RESIDUAL_DTYPE = torch.bfloat16
 """It has the range of float32, and rounds a residual by far less than a codec rounds the gradient."""

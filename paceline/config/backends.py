@@ -1,12 +1,12 @@
-"""Declare the aggregation backends. `paceline.exchange` implements those that `via` selects under their kinds."""
+"""Declare the aggregation backends. `paceline.workers` implements those that `via` selects under their kinds."""
 
 import dataclasses
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, get_args, get_type_hints
 
-from paceline.comm.collectives import gossip_graphs
 from paceline.config import server_placement
 from paceline.errors import JobError, nearest
+from paceline.links.collectives import gossip_graphs
 from paceline.policies import ASP
 
 Complete = Literal["staged", "summed", "applied", "mixed", "reported"]
@@ -110,7 +110,7 @@ class Gossip(Via):
 class Machines(Via):
     """The machines of the run's only worker step the optimizer, and their leader reports each step.
 
-    The key `machines` selects it, so it is no value of `via`. `split_worker/exchange/machines.py` implements it. With
+    The key `machines` selects it, so it is no value of `via`. `split/exchange/machines.py` implements it. With
     local steps, or with an optimizer that only a server can step, the updates still go through the job's `via`.
     """
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from paceline.config import tensor_styles, values
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 DIMENSIONS = ("pipeline", "fsdp", "tensor")
 """The dimensions of a worker's rank mesh, outermost first. Tensor ranks communicate most, so they are neighbours."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 PLAIN: dict[str, Any] = {
     "when": "bsp", "via": "auto", "every": 1, "outer": "", "parts": 1, "delay": 0, "mix": 1.0, "codec": "none",

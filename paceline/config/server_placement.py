@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 Placement = Literal["dedicated", "colocated", "spread"]
 SYNONYMS = {"collocated": "colocated"}

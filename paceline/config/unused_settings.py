@@ -1,7 +1,7 @@
 """The settings that `machines` accept, but that do not do there what they are for. A run says so in one line each.
 
 These belong to machines, and change no result. `combinations` refuses the settings that have no meaning, and
-`runtime/launch/modes.py` those that need workers.
+`run/launcher/modes.py` those that need workers.
 """
 
 from collections.abc import Callable, Iterator

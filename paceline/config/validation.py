@@ -5,11 +5,11 @@ import math
 import os
 from typing import Any
 
-from paceline.comm.endpoints import read_endpoints
 from paceline.config import combinations, hosts
 from paceline.config.local_sgd import Outer
 from paceline.errors import JobError
-from paceline.user_input import check_nesting
+from paceline.links.endpoints import read_endpoints
+from paceline.utils.user_input import check_nesting
 
 MIN_BITS_PER_S = 10_000.0
 RANGES = {

@@ -13,7 +13,7 @@ from paceline.config import backends, server_placement
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds, UnitError
 from paceline.errors import JobError, nearest
 from paceline.policies import REGISTRY, Policy, find, settings
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 SYNONYMS = {
     "when": {"sync": "bsp", "synchronous": "bsp", "async": "asp", "asynchronous": "asp", "stale-synchronous": "ssp"},

@@ -5,7 +5,7 @@ from typing import Literal
 
 from paceline.costs.units import Bytes, Count, Number, Share, checked
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 Precision = Literal["fp32", "tf32", "mixed16", "fp16", "bf16", "fp64"]
 

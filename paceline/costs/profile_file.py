@@ -15,7 +15,7 @@ import msgspec
 from paceline.costs import units
 from paceline.costs.hardware import DTYPES, Profile
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical, read_toml
+from paceline.utils.user_input import canonical, read_toml
 
 SHIPPED = Path(__file__).with_name("profiles")
 UNITS = {

@@ -24,7 +24,7 @@ from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Literal, get_args, get_origin, get_type_hints
 
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 DECIMAL = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15, "E": 1e18, "Z": 1e21}
 SMALL = {"n": 1e-9, "u": 1e-6, "\u00b5": 1e-6, "\u03bc": 1e-6, "m": 1e-3}  # the micro sign, and the Greek letter

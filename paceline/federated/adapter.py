@@ -11,12 +11,12 @@ from typing import Annotated, Any
 import msgspec
 from torch import Tensor, nn
 
-from paceline.atomic_files import atomic_write
 from paceline.errors import SaveError, VersionError
 from paceline.federated.model_tensors import ModelTensors
-from paceline.libraries import PEFT
-from paceline.log import notice
 from paceline.model.serialization.tensor_file import write_tensors
+from paceline.utils.atomic_files import atomic_write
+from paceline.utils.libraries import PEFT
+from paceline.utils.log import notice
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 

@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError, nearest
 from paceline.federated.messages import Initial, Tensors
-from paceline.log import notice
 from paceline.model.sparse.embedding import Embedding
 from paceline.model.tensor_bytes import dtype_name
 from paceline.model.tensor_hashes import digest_of
-from paceline.torch_private import (
+from paceline.utils.log import notice
+from paceline.utils.torch_private import (
     non_persistent_buffers,
     own_buffers,
     own_modules,

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 import numpy as np
 import torch
 
-from paceline.log import notice
+from paceline.utils.log import notice
 
 RESEEDED = (
     "the train function seeds {} alike in each round after prepare(), so any later training repeats its order and "

@@ -14,10 +14,6 @@ import torch
 from safetensors import SafetensorError
 from tomlkit.exceptions import ConvertError
 
-from paceline.artifacts import folder_lock
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.trackers.process import tracking
-from paceline.atomic_files import atomic_write, sync
 from paceline.errors import JobError, SaveError
 from paceline.federated import adapter, checkpoint
 from paceline.federated.messages import Tensors
@@ -25,11 +21,15 @@ from paceline.federated.server import Journal, Server, State, best
 from paceline.federated.server.private_mechanism import check_first_round
 from paceline.federated.settings import Settings
 from paceline.federated.statistics import result as statistics
-from paceline.log import notice
 from paceline.model.serialization.tensor_file import save_tensors
 from paceline.model.serialization.weights_file import encode_header, load_weights
-from paceline.user_input import read_toml
-from paceline.utf8 import to_utf8
+from paceline.monitor.trackers.process import tracking
+from paceline.store import folder_lock
+from paceline.store.events.event_log import EventLog
+from paceline.utils.atomic_files import atomic_write, sync
+from paceline.utils.log import notice
+from paceline.utils.user_input import read_toml
+from paceline.utils.utf8 import to_utf8
 
 SETTINGS = "federation.toml"
 EVENTS = "events/server.jsonl"

@@ -14,7 +14,7 @@ from paceline.config import combinations, values
 from paceline.errors import JobError, nearest
 from paceline.federated import algorithms
 from paceline.federated.secure_aggregation.fixed_point import FixedPoint
-from paceline.user_input import canonical, read_toml
+from paceline.utils.user_input import canonical, read_toml
 
 SYNONYMS = {"deadline": "deadline_s", "strategy": "algorithm", "num_rounds": "rounds", "num_clients": "clients"}
 

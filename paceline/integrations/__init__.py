@@ -1,3 +1,3 @@
 """Adapters for libraries that own the training loop. Each needs the optional extra of its name."""
 
-from paceline import posix as posix  # It raises on Windows, before any other import can fail.
+from paceline.utils import posix as posix  # It raises on Windows, before any other import can fail.

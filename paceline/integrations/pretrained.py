@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from paceline.log import notice
-from paceline.parallel import waiting_blocks
+from paceline.model import waiting_blocks
+from paceline.utils.log import notice
 
 QUANTIZED_BYTES = {"Params4bit": 0.5625, "Int8Params": 1.0}
 """What an element takes once bitsandbytes has quantized it, with its share of the scales."""

@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from paceline import job as jobs
-from paceline.artifacts.run import Run
+from paceline.client.interrupts import Interrupts
+from paceline.client.reconnection import UNREACHABLE, RestartRequired
 from paceline.errors import Interrupted, JobError, NoPlace, PacelineError, RunOver, TimedOut, TrainError
-from paceline.exchange.client.interrupts import Interrupts
-from paceline.exchange.client.reconnection import UNREACHABLE, RestartRequired
 from paceline.job import Job
-from paceline.parallel.failure import RankLost
-from paceline.runtime.api.serve import Serving, serve
-from paceline.runtime.launch import joined_ranks
-from paceline.runtime.launch.joined_worker import Slot
-from paceline.runtime.launch.script_restart import wait_for_slot
-from paceline.runtime.process.interpreter import hash_seed_variables
-from paceline.split_worker.ranks.group import RankGroup
+from paceline.launching.processes.interpreter import hash_seed_variables
+from paceline.run.api.serve import Serving, serve
+from paceline.run.launcher import joined_ranks
+from paceline.run.launcher.joined_worker import Slot
+from paceline.run.launcher.script_restart import wait_for_slot
+from paceline.split.failure import RankLost
+from paceline.split.ranks.group import RankGroup
+from paceline.store.run import Run
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from paceline.integrations import guards
-from paceline.runtime.program import host_gpus
+from paceline.launching.program import host_gpus
 
 
 def _patch_class(base: Any, chooser: str) -> None:
@@ -48,7 +48,7 @@ def _patch_loading(module: Any) -> None:
 
 def _further_machine() -> Any:
     """Return this copy's assignment if it is not the first machine of a run's only worker, and otherwise None."""
-    from paceline.runtime.program.channel import Channel
+    from paceline.launching.program.channel import Channel
 
     channel = Channel.of_this_process()
     return channel.assignment if channel is not None and channel.assignment.is_further_machine else None

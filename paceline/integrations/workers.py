@@ -3,13 +3,13 @@
 import functools
 import os
 
-from paceline import advice
 from paceline.config import combinations
 from paceline.errors import ScriptError
-from paceline.runtime.api.join import join
-from paceline.runtime.program.channel import Channel
+from paceline.launching.program.channel import Channel
+from paceline.run.api.join import join
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import Lockstep
+from paceline.utils import advice
 
 lightning_package = "lightning.pytorch"
 """The package that the Lightning integration builds on. `paceline run` sets the one that its program uses."""

@@ -11,7 +11,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from paceline.torch_private import BatchNormBase
+from paceline.utils.torch_private import BatchNormBase
 
 Gather = Callable[[str, Tensor], Sequence[Tensor]]
 """Takes the name of an exchange and a float64 vector on the CPU. Returns every process's vector, in a fixed order."""

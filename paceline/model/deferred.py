@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.torch_private import DisableTorchFunctionSubclass, tree_map_only
+from paceline.utils.torch_private import DisableTorchFunctionSubclass, tree_map_only
 
 PROPERTIES = ("shape", "dtype", "device", "layout", "ndim", "nbytes", "itemsize", "is_meta", "is_cpu", "requires_grad")
 METHODS = (

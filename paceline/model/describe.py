@@ -12,7 +12,7 @@ from paceline.model.layout import ITEMSIZES
 from paceline.model.optimizers.introspection import entries, is_scalar
 from paceline.model.spec import ALL_OPTIMIZERS, FROZEN, BufferSpec, ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import dtype_name
-from paceline.torch_private import non_persistent_buffers
+from paceline.utils.torch_private import non_persistent_buffers
 
 # Each element's update depends on that element's own history alone. Exact classes: a subclass may do otherwise.
 ELEMENTWISE = {

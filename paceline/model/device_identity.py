@@ -5,7 +5,7 @@ import platform
 
 import torch
 
-from paceline.comm import transport
+from paceline.links import transport
 
 
 def device_id(device: torch.device) -> str:

@@ -13,7 +13,7 @@ import xxhash
 from torch import Tensor, nn
 
 from paceline.model.tensor_bytes import as_bytes, same_bytes
-from paceline.torch_private import DisableTorchFunction, TensorBase, get_version, own_buffers, version_or_zero
+from paceline.utils.torch_private import DisableTorchFunction, TensorBase, get_version, own_buffers, version_or_zero
 
 PLAIN_DATA: Any = vars(TensorBase)["data"]
 

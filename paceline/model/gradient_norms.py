@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from paceline.model.weighted_sums import sum_dtype
-from paceline.torch_private import foreach_norm, get_version
+from paceline.utils.torch_private import foreach_norm, get_version
 
 
 @torch.no_grad()

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 import xxhash
 
-from paceline.log import notice
 from paceline.model.tensor_bytes import as_bytes
+from paceline.utils.log import notice
 
 RNG_LOCK = threading.RLock()
 """Held while the global random states are swapped, because other threads may be workers too."""

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import SaveError
-from paceline.posix import libc
+from paceline.utils.posix import libc
 
 MIN_FILE_BYTES = 256 << 10
 """Smaller tensors stay in memory, because a process can map only so many files."""

@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from paceline.errors import FrameError
 from paceline.model.layout import ITEMSIZES
-from paceline.posix import libc
-from paceline.torch_private import post_accumulate_grad_hooks
+from paceline.utils.posix import libc
+from paceline.utils.torch_private import post_accumulate_grad_hooks
 
 _memcmp = libc.memcmp
 _memcmp.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)

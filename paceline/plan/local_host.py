@@ -11,7 +11,6 @@ from rich.console import Console
 from rich.table import Table
 
 from paceline import job as jobs
-from paceline.artifacts.report.prediction_error import StepProfile
 from paceline.costs.hardware import Profile
 from paceline.costs.units import Bytes, Seconds
 from paceline.errors import JobError
@@ -24,6 +23,7 @@ from paceline.plan.report.job_file import changed_settings
 from paceline.policies import Quorum
 from paceline.simulate.prediction.cpu_costs import estimate_compute_time, find_model
 from paceline.simulate.prediction.step_time import predict
+from paceline.store.events.prediction_error import StepProfile
 
 BATCH = 1
 """The assumed batch size if no input tensor has a batch dimension."""
@@ -95,7 +95,7 @@ def _model(target: str, optimizer: str) -> tuple[ModelSpec, int]:
     """Return the model's spec and batch size without allocating its weights."""
 
     from paceline.plan.measure.model_step import build
-    from paceline.torch_private import FakeTensorMode
+    from paceline.utils.torch_private import FakeTensorMode
 
     if ":" not in target:
         raise JobError(

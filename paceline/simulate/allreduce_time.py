@@ -4,9 +4,9 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Hashable
 
-from paceline.comm.collectives import LinkCost, pick
 from paceline.costs import collectives as costs
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
+from paceline.links.collectives import LinkCost, pick
 
 
 def collective_time_s(nbytes: int, members: int, bits_per_s: float, latency_s: float, copies: bool = False) -> float:

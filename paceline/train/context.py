@@ -5,15 +5,15 @@ from dataclasses import dataclass, field
 
 from torch import nn
 
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.time_breakdown import Meter
+from paceline.client.connection import Client
 from paceline.errors import ModelError
-from paceline.exchange.client.connection import Client
-from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 from paceline.model.serialization.huggingface import Pretrained
+from paceline.store.events.event_log import EventLog
+from paceline.store.events.time_breakdown import Meter
 from paceline.train.data.in_flight_batches import InFlightBatches
 from paceline.train.data.loader import EpochIterator
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.loop_progress import LoopProgress
 from paceline.train.resume.step_loops import StepLoops
 from paceline.train.resume.worker_state import WorkerState

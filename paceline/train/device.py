@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 import torch
 
 from paceline.errors import JobError
-from paceline.log import notice
 from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
-from paceline.torch_private import call_at_start, starts_lazily
+from paceline.utils.log import notice
+from paceline.utils.torch_private import call_at_start, starts_lazily
 
 VARIABLE = "PACELINE_DEVICE"
 """With the value "cpu", paceline chooses no accelerator. Unlike `CUDA_VISIBLE_DEVICES`, it also works for MPS."""

@@ -13,8 +13,8 @@ from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
 
 if TYPE_CHECKING:
-    from paceline.parallel.turns.black_box import LibraryPass
-    from paceline.parallel.turns.evaluation import EvaluationInTurns
+    from paceline.machines.turns.black_box import LibraryPass
+    from paceline.machines.turns.evaluation import EvaluationInTurns
 
 
 class LibraryLoop:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from paceline.artifacts.events.event_types import Position
+from paceline.store.events.event_types import Position
 
 
 class LoopProgress:

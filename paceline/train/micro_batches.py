@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from paceline.errors import DataError, ScriptError
-from paceline.log import notice
 from paceline.model import trees
-from paceline.parallel.sharing import micro_batches
+from paceline.model.passes import micro_batches
+from paceline.utils.log import notice
 
 WEIGHT_FIX = "pass a function, such as worker.backward(loss_fn, batch, weight=lambda batch: (batch[1] != -100).sum())"
 

@@ -13,21 +13,18 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.errors import DataError, ModelError, OptimizerError
-from paceline.exchange.interfaces import JoinResult
-from paceline.exchange.weight_sync import ExchangeWeightSync
 from paceline.model.optimizers.introspection import is_optimizer
+from paceline.model.passes.forward_wrapper import remove_wrappers
+from paceline.model.passes.precision import apply_autocast, widen
+from paceline.model.passes.quantized import keep_formats
+from paceline.model.passes.recompute import apply_recompute
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.model.serialization.huggingface import describe_pretrained
 from paceline.model.serialization.weights_file import spec_names
 from paceline.model.sparse.embedding import find_embeddings
 from paceline.model.spec import FROZEN
 from paceline.model.tensor_bytes import remove_gradient_hooks
-from paceline.parallel.forward_wrapper import remove_wrappers
-from paceline.parallel.precision import apply_autocast, widen
-from paceline.parallel.quantized import keep_formats
-from paceline.parallel.recompute import apply_recompute
 from paceline.protocol import messages as m
-from paceline.torch_private import STEP_PRE_HOOKS
 from paceline.train.checks.averaged_buffers import BlendedMaskCheck
 from paceline.train.checks.duplicate_data import InputFingerprint
 from paceline.train.checks.hyperparameters import SettingsRecorder
@@ -45,6 +42,8 @@ from paceline.train.data.script_collectives import ScriptCollectives
 from paceline.train.data.source_choice import make_source, reject_undivided
 from paceline.train.data.strided_sources import EndlessSource, StridedSource
 from paceline.train.device import describe_devices
+from paceline.train.exchange.interfaces import JoinResult
+from paceline.train.exchange.weight_sync import ExchangeWeightSync
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.custom_methods import following_weights
@@ -56,6 +55,7 @@ from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
 from paceline.train.resume import object_registry
 from paceline.train.resume.variable_capture import register_missed_schedulers
 from paceline.train.step import Stepper
+from paceline.utils.torch_private import STEP_PRE_HOOKS
 
 
 def apply_batch_size(context: WorkerContext, loader: Any) -> Any:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from paceline.torch_private import is_in_initial_step
+from paceline.utils.torch_private import is_in_initial_step
 
 
 @dataclass(slots=True)

@@ -27,12 +27,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from paceline.errors import ModelError, Stopped
-from paceline.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.train.checks.script_checks import ScriptChecks
 from paceline.train.context import WorkerContext
 from paceline.train.data.dispatched_source import DispatchedSource
+from paceline.train.exchange.interfaces import Contribution, StepResult, check_finite
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.optim.joint_clipping import JointClip

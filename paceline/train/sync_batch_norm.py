@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from paceline.exchange.client.all_gather import gather_in_step
-from paceline.log import notice
+from paceline.client.all_gather import gather_in_step
 from paceline.model.batch_norm import Replacement, whole_batch_norm
-from paceline.parallel.forward_wrapper import ForwardWrapper
+from paceline.model.passes.forward_wrapper import ForwardWrapper
 from paceline.protocol import messages as m
 from paceline.protocol.messages.gather import OPTIMIZER_STEP
 from paceline.train.context import WorkerContext
 from paceline.train.resume import object_registry
+from paceline.utils.log import notice
 
 NOT_IN_STEP = (
     "these workers do not make each step together, so SyncBatchNorm uses each worker's own statistics. For those of "

@@ -11,7 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from paceline.errors import ModelError, SaveError, ScriptError
 from paceline.model.dirty_tracking import PLAIN_DATA, aliases
 from paceline.model.sparse.embedding import refuse_embeddings
-from paceline.torch_private import non_persistent_buffers, own_buffers
+from paceline.utils.torch_private import non_persistent_buffers, own_buffers
 
 
 class WeightAverage:

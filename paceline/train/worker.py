@@ -12,25 +12,23 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.time_breakdown import Meter
-from paceline.atomic_files import atomic_write
+from paceline.client.all_gather import all_gather
+from paceline.client.connection import Client
+from paceline.client.run_files import RunFolder
 from paceline.errors import DataError, JobError, ModelError, PacelineError, SaveError, Stopped
-from paceline.exchange.client.all_gather import all_gather
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.factory import create_exchange
-from paceline.exchange.interfaces import Exchange, JoinResult
 from paceline.job import Job
 from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.serialization.weights_file import save_weights
 from paceline.nn import Embedding
 from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import CutShort
+from paceline.store.events.event_log import EventLog
+from paceline.store.events.time_breakdown import Meter
 from paceline.train import training_phases
 from paceline.train.base_worker import BaseWorker
 from paceline.train.context import WorkerContext
 from paceline.train.data.in_flight_batches import InFlightBatches
+from paceline.train.exchange.interfaces import Exchange, JoinResult
 from paceline.train.library_loop import LibraryLoop, RunLoop
 from paceline.train.optim.gradient_averaging import average_gradients
 from paceline.train.optim.wrappers import AddGroup, PreparedOptimizer
@@ -38,6 +36,8 @@ from paceline.train.patches import table, torch_save
 from paceline.train.preparation import Preparation, apply_batch_size
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.step import Stepper
+from paceline.utils.atomic_files import atomic_write
+from paceline.workers.factory import create_exchange
 
 if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss

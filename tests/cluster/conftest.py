@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.cluster.host import Host
 
 

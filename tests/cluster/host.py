@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.scripts import preempted
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import paceline
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.cluster.host import ROOT, Host, Process
 from tests.scripts import full_batch
 from tests.support.models import wait_for

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from paceline.comm.emulation import namespaces
-from paceline.runtime.cluster.invitation import Invitation
+from paceline.launching.cluster.invitation import Invitation
+from paceline.links.emulation import namespaces
 from tests.cluster.network import GATEWAY, PASSWORD, PORT, PROXY, PROXY_PORT, SERVER, Network, guide_command
 from tests.support.models import wait_for
 

@@ -5,9 +5,9 @@ import time
 
 import torch
 
-from paceline.artifacts.watch.monitor import Monitor
-from paceline.comm.emulation import namespaces
-from tests.distributed.test_ddp_runs import PROGRAMS, TORCHRUN
+from paceline.links.emulation import namespaces
+from paceline.monitor.watch.monitor import Monitor
+from tests.ddp.test_ddp_runs import PROGRAMS, TORCHRUN
 from tests.support.one_port import TwoHosts
 from tests.support.terminals import execute
 

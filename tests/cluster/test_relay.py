@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.cluster.host import COMMAND_HANGS_S, ROOT, Host, Process
 from tests.support.models import HANGS_S, difference, wait_for
 from tests.support.processes import descendants, signal_all

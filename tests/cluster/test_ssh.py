@@ -16,11 +16,11 @@ import torch
 from safetensors.torch import load_file
 
 from paceline import __version__
-from paceline.artifacts import folder_lock
-from paceline.artifacts.checkpoints.checkpoint_folder import any_saved
-from paceline.comm.emulation import namespaces
-from paceline.runtime.cluster.invitation import Invitation
-from paceline.runtime.project import kept_copy
+from paceline.launching.cluster.invitation import Invitation
+from paceline.launching.project import kept_copy
+from paceline.links.emulation import namespaces
+from paceline.store import folder_lock
+from paceline.store.checkpoints.checkpoint_folder import any_saved
 from tests.support import ssh_server
 from tests.support.guides import README, ROOT, blocks
 from tests.support.models import HANGS_S, wait_for
@@ -404,7 +404,7 @@ def test_ddp_sums_over_ssh_and_a_rank_that_has_not_connected_ends_with_its_agent
     run = lab.start(f"run --hosts {ALIAS} --ddp --max-restarts 1 -- python ranks.py")
     run.wait_for((lab.gates / "rank-1").exists)
     (rank,) = [pid for pid in lab.remote("ranks.py") if pid not in lab.remote("paceline.cli join")]
-    signal_all(lab.remote("paceline.runtime.ssh.session"), signal.SIGKILL)
+    signal_all(lab.remote("paceline.launching.ssh.session"), signal.SIGKILL)
     run.wait_for(lambda: rank not in lab.server.processes())
     run.wait_for(lambda: "all ranks start again" in run.output)
     lab.release()

@@ -11,7 +11,7 @@ import pytest
 import torch
 import yaml
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.cluster.host import EXAMPLES, Host
 from tests.scripts import launched, preempted
 from tests.support.models import difference

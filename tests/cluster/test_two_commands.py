@@ -7,9 +7,9 @@ from pathlib import Path
 
 import torch
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.cluster.host import ROOT
-from tests.runtime.test_run_command import LOOP
+from tests.run.test_run_command import LOOP
 from tests.support.terminals import Terminal, execute
 
 

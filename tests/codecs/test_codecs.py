@@ -17,11 +17,11 @@ from paceline.codecs.quantization import Quantized
 from paceline.costs import codecs
 from paceline.costs.units import Count, Share
 from paceline.errors import FrameError, JobError
-from paceline.exchange.servers.compression import ChunkCodec
 from paceline.model.layout import lay_out
 from paceline.model.serialization import state_dicts
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_of
+from paceline.workers.servers.compression import ChunkCodec
 
 SGD = OptimizerSpec("torch.optim.sgd:SGD", ({"lr": 0.1},), True)
 SHAPES = [(7, 5), (), (0, 4), (9,), (3, 3, 2, 2), (BLOCK + 3,), (300, 301)]

@@ -8,7 +8,7 @@ import torch
 
 from paceline import job as jobs
 from paceline.errors import JobError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.support.models import mse, regression, small_model
 
 CODECS = ["half", "half:bf16", "int8", "int4", "sign", "topk:10%", "randk:20%", "powersgd:1"]

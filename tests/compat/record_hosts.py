@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.compat import record
 from tests.compat.record_features import ROWS, SAVED_AT, interrupt, loss_of, store_interrupted
 from tests.support.ssh_server import ALIAS, SshServer

@@ -14,7 +14,7 @@ from paceline.errors import TrainError
 from paceline.federated import FederatedRun, Limits
 from paceline.federated.privacy import epsilon
 from paceline.federated.site import Site
-from paceline.log import notice
+from paceline.utils.log import notice
 from tests.federated.test_check import deployed
 from tests.support.deployment import WAIT_S, wait_for
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from paceline import cli, federated
 from paceline.errors import DataError
 from paceline.federated.privacy import epsilon
-from paceline.log import notice
+from paceline.utils.log import notice
 from tests.compat import record
 from tests.compat import record_federation as recorded
 

@@ -19,11 +19,11 @@ import paceline
 from paceline import job as jobs
 from paceline.cli.training import job_from_arguments
 from paceline.errors import DataError, Suspended
+from paceline.launching.cluster import requeue
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
-from paceline.runtime.api.serve import server_launcher
-from paceline.runtime.cluster import requeue
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.api.serve import server_launcher
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.data.data_fingerprint import DataFingerprint
 from tests.compat import record
 from tests.protocol.test_joining_checks import Served

@@ -12,7 +12,7 @@ import paceline
 from paceline import cli, federated
 from paceline.codecs import feedback_limit
 from paceline.errors import JobError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.compat import record, record_features, record_hosts, record_machines
 from tests.support.terminals import execute
 

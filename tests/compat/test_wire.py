@@ -6,10 +6,10 @@ from typing import get_args
 import msgspec
 import pytest
 
+from paceline.client import join_handshake
 from paceline.errors import JobError
-from paceline.exchange.client import join_handshake
 from paceline.protocol import messages as m
-from tests.runtime.test_peers import TOKEN, serve
+from tests.run.test_peers import TOKEN, serve
 
 
 def test_every_message_names_its_tag():

@@ -27,7 +27,7 @@ from paceline.errors import (
     PacelineError,
     ScriptError,
 )
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.scripts import trains
 from tests.support.models import mse, regression, small_model
 

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline import job as jobs
 from paceline.config import combinations
 from paceline.errors import JobError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.support.models import mse, regression
 from tests.support.raw_events import read
 

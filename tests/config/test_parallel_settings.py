@@ -10,11 +10,11 @@ from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.training import job_from_arguments
 from paceline.config.parallel import Parallel
 from paceline.errors import JobError
-from paceline.runtime.cluster.launcher_environment import RankInfo
-from paceline.runtime.launch.external_launcher import fit_job
-from paceline.runtime.launch.joined_ranks import with_own_split
+from paceline.launching.cluster.launcher_environment import RankInfo
+from paceline.run.launcher.external_launcher import fit_job
+from paceline.run.launcher.joined_ranks import with_own_split
 from paceline.simulate import simulate
-from paceline.split_worker.ranks.group import check_devices
+from paceline.split.ranks.group import check_devices
 
 
 def from_flags(flags, target="a.py:train"):

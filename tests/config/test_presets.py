@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from paceline import job as jobs
 from paceline.config.presets import PLAIN, PRESETS, settings
 from paceline.errors import JobError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.support.models import mse, regression, small_model
 
 

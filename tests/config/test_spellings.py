@@ -11,7 +11,7 @@ from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS
 from paceline.errors import JobError, SettingWarning
 from paceline.job import job, load, to_table, to_toml, with_sets
-from paceline.user_input import MAX_FILE_BYTES
+from paceline.utils.user_input import MAX_FILE_BYTES
 
 SAME = [
     ("when", "Sync", "bsp"), ("when", "ASYNC: Inverse", "asp:inverse"), ("when", "quorum:1,100ms", "quorum:1,0.1"),

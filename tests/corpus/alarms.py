@@ -24,14 +24,14 @@ from torch import nn
 from torch.nn import functional
 
 import paceline
-from paceline.artifacts.checkpoints import failed_checks
 from paceline.cli.entry_point import run as run_cli
 from paceline.errors import ModelError, PacelineError
-from paceline.parallel.audit import gradients as audits
-from paceline.parallel.precision import apply_autocast
-from paceline.parallel.sharing import audit_schedule
-from paceline.runtime.process import fork_client
-from paceline.split_worker.same_result import trial_comparison
+from paceline.launching.processes import fork_client
+from paceline.machines.same_result import trial_comparison
+from paceline.model.passes.precision import apply_autocast
+from paceline.split.audit import gradients as audits
+from paceline.split.sharing import audit_schedule
+from paceline.store.checkpoints import failed_checks
 from tests.corpus import outcomes, script
 from tests.corpus.__main__ import output_to, time_limit
 from tests.corpus.recipes import vision

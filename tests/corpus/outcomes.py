@@ -10,8 +10,8 @@ import torch
 
 import paceline
 from paceline.errors import Interrupted, ModelError, PacelineError
-from paceline.runtime.process import fork_client
-from paceline.runtime.process.setup import warm_up_optimizers
+from paceline.launching.processes import fork_client
+from paceline.launching.processes.setup import warm_up_optimizers
 from tests.corpus import script
 from tests.corpus.results import TOLERANCE, Outcome
 from tests.matrix.loops import OneProcess

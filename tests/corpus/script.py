@@ -13,9 +13,9 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from paceline.parallel.automatic import measurement
-from paceline.parallel.pipeline import weight_gradients
-from paceline.parallel.sharing import audit_schedule
+from paceline.machines.choice import measurement
+from paceline.split.pipeline import weight_gradients
+from paceline.split.sharing import audit_schedule
 from tests.corpus.recipes import diffusion, embeddings, handwritten, language, speech, vision  # noqa: F401
 from tests.corpus.recipes.common import DATA, RECIPES, is_plain
 from tests.machines import tour
@@ -87,7 +87,7 @@ def train(worker):
         audit_schedule.TIME_SHARE = 0  # Later audits follow the clock, and would count as a step's multiplications.
         measurement.measure_links = tour.equal_links(*LINK)
         logging.getLogger("paceline").addHandler(logging.FileHandler(folder / "messages"))
-        logging.getLogger("paceline.parallel.automatic").setLevel(logging.DEBUG)
+        logging.getLogger("paceline.machines.choice").setLevel(logging.DEBUG)
     machine = worker.process_rank
     torch.manual_seed(0)
     DATA.manual_seed(args["data_seed"])

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
 from paceline.errors import WorkerLost
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice.ways import Way
 from tests.machines import tour
 from tests.machines.pool import assert_weights
 

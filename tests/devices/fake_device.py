@@ -18,8 +18,8 @@ from typing import Any
 import torch
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from paceline.exchange.groups import nccl
 from paceline.model.replica import device_transfer
+from paceline.workers.groups import nccl
 from tests.devices import fake_collectives, fake_memory, fake_module
 from tests.devices.fake_streams import Event, OrderError, Stream, books, counting, current_stream, queue_work
 
@@ -62,7 +62,7 @@ def install(devices: int = 0) -> torch.device:
         fake_module.install()
         torch.autograd._engine_run_backward = _run_backward
         if fake_module.module.capacity_bytes:
-            from paceline.parallel.sharing import common_draws
+            from paceline.split.sharing import common_draws
 
             common_draws.LARGE = 1 << 12  # Its samples take a few megabytes, which is all that such a device has.
         nccl.DEVICE_TYPES.add("fake")

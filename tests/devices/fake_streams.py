@@ -251,7 +251,7 @@ def _caller() -> str:
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
         if module.startswith("paceline.") and not module.endswith(("tensor_bytes", "device_transfer")):
-            is_script = module.startswith(("paceline.runtime", "paceline.train.patches"))
+            is_script = module.startswith(("paceline.run", "paceline.train.patches"))
             return "script" if is_script else f"{module.removeprefix('paceline.')}:{frame.f_lineno}"
         frame = frame.f_back
     return "script"

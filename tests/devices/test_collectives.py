@@ -5,9 +5,9 @@ import torch
 import torch.distributed as dist
 from hypothesis import given, settings
 
+from tests.ddp.against_gloo import CALLS, cases, compare
+from tests.ddp.ranks import World, on_each
 from tests.devices import fake_device
-from tests.distributed.against_gloo import CALLS, cases, compare
-from tests.distributed.ranks import World, on_each
 
 
 @pytest.mark.parametrize("name", CALLS)

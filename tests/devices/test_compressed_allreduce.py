@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
-from paceline.exchange.allreduce import compression, gradients, link_times
+from paceline.sums import link_times
+from paceline.workers.allreduce import compression, gradients
 from tests.devices import fake_device
 from tests.devices.fake_device import books
-from tests.exchange.test_compressed_allreduce import descend, exact
+from tests.workers.test_compressed_allreduce import descend, exact
 
 
 @pytest.mark.parametrize("settings", [{"workers": 2, "codec": "2bit"}, {"workers": 3, "codec": "4bit"}], ids=str)

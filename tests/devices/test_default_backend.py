@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.exchange.groups import nccl
-from paceline.exchange.groups.factory import DeviceGroupFactory
 from paceline.protocol import messages as m
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.workers.groups import nccl
+from paceline.workers.groups.factory import DeviceGroupFactory
 from tests.devices import fake_collectives, fake_device
 from tests.devices.fake_module import module
 from tests.devices.on_devices import CPU, count_steps, fit, fit_split, lose_one, net
@@ -87,8 +87,8 @@ def test_every_transport_gives_the_servers_result(
 ) -> None:
     expected = launch(functools.partial(fit, devices={}, edits=True), runs=str(tmp_path))
     notices: list[str] = []
-    monkeypatch.setattr("paceline.exchange.allreduce.worker.notice", notices.append)
-    monkeypatch.setattr("paceline.exchange.groups.regrouping.DETECTION_S", 0.1)
+    monkeypatch.setattr("paceline.workers.allreduce.worker.notice", notices.append)
+    monkeypatch.setattr("paceline.workers.groups.regrouping.DETECTION_S", 0.1)
     monkeypatch.setattr(fake_collectives, "fault", fault)
     if fault == "hang":
         monkeypatch.setattr(nccl, "CONNECT_TIMEOUT_S", 0.1)
@@ -111,7 +111,7 @@ def test_runs_that_keep_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_a_run_names_the_setting_that_keeps_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     notices: list[str] = []
-    monkeypatch.setattr("paceline.exchange.servers.backend_choice.notice", notices.append)
+    monkeypatch.setattr("paceline.workers.servers.backend_choice.notice", notices.append)
     assert not uses_allreduce(launch(on_own_device, servers=2, runs=str(tmp_path)))
     assert [each.rpartition("because ")[2] for each in notices] == ["it has servers = 2"]
 
@@ -172,8 +172,8 @@ def test_a_default_run_sends_nothing_unencrypted_between_hosts(
 ) -> None:
     notices: list[str] = []
     monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
-    monkeypatch.setattr("paceline.exchange.allreduce.worker.notice", notices.append)
-    monkeypatch.setattr("paceline.exchange.servers.worker.choose_backend", lambda *_: m.BackendChosen(True, is_local))
+    monkeypatch.setattr("paceline.workers.allreduce.worker.notice", notices.append)
+    monkeypatch.setattr("paceline.workers.servers.worker.choose_backend", lambda *_: m.BackendChosen(True, is_local))
     launch(on_own_device, tls=tls, runs=str(tmp_path))
     assert ("ranks by NCCL" if has_nccl else "NCCL, which is not encrypted") in notices[0]
     assert os.environ.get("NCCL_SOCKET_IFNAME") == (f"={socket.if_indextoname(1)}" if has_nccl else None)

@@ -14,7 +14,7 @@ import paceline
 from paceline.config.backends import KINDS
 from paceline.errors import ModelError, NonFiniteError
 from paceline.model.replica.device_transfer import HostCopy
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.devices import fake_device
 from tests.devices.fake_device import books
 from tests.devices.on_devices import CPU, fit, lose_one, on_own_device

@@ -5,9 +5,9 @@ from unittest import mock
 import torch
 from torch import nn
 
-from paceline.parallel.sharing.gradients import SharedGradients
-from paceline.parallel.sharing.messages import LinkChannel
-from paceline.parallel.sharing.snapshots import Snapshot
+from paceline.split.sharing.gradients import SharedGradients
+from paceline.split.sharing.messages import LinkChannel
+from paceline.split.sharing.snapshots import Snapshot
 from tests.devices import fake_device
 from tests.devices.fake_device import counting
 

@@ -4,12 +4,12 @@ import pytest
 import torch
 
 import paceline
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
-from paceline.parallel.automatic import real_steps
-from paceline.parallel.automatic.allocations import Allocations
-from paceline.parallel.automatic.ways import Size
-from paceline.parallel.out_of_memory import missing_bytes
+from paceline.machines.choice import real_steps
+from paceline.machines.choice.allocations import Allocations
+from paceline.machines.choice.ways import Size
+from paceline.model.out_of_memory import missing_bytes
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
 from tests.devices import fake_device
 from tests.machines.pool import assert_weights
 from tests.machines.test_large_models import save_and_load_state

@@ -11,12 +11,12 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.log import notice
 from paceline.model.optimizers import snapshot
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train import generators, rng_state
 from paceline.train.resume import rank_states
 from paceline.train.resume.rank_states import RankLayout
+from paceline.utils.log import notice
 from tests.devices.fake_module import module
 from tests.support.models import OPTIMIZERS, difference, mse, regression, small_model
 

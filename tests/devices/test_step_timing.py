@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import torch
 
-from paceline.artifacts.events.memory_use import MemorySampler
-from paceline.artifacts.watch.monitor import Monitor
-from paceline.runtime.launch.threads import launch_threads
+from paceline.monitor.watch.monitor import Monitor
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.events.memory_use import MemorySampler
 from tests.devices import fake_device
 from tests.support.raw_events import read_all
 

@@ -11,12 +11,12 @@ from torch.nn import functional as F
 import paceline
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
+from paceline.machines.divided.division import find_division
 from paceline.model.float32 import has_full_precision
-from paceline.parallel.divided.division import find_division
-from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pipeline import Pipeline
-from paceline.parallel.sharing import common_draws, randomness
-from paceline.parallel.sharing.micro_batches import Workload
+from paceline.model.passes.micro_batches import Workload
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.pipeline import Pipeline
+from paceline.split.sharing import common_draws, randomness
 from tests.devices import fake_device
 
 CPU, DEVICE = torch.device("cpu"), torch.device("fake", 0)

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.parallel import waiting_blocks
-from paceline.parallel.forward_wrapper import remove_wrappers
+from paceline.model import waiting_blocks
+from paceline.model.passes.forward_wrapper import remove_wrappers
 from tests.devices.fake_module import module
 
 DEVICE = torch.device("fake", 0)

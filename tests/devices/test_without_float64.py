@@ -10,7 +10,7 @@ from torch import nn
 
 import paceline
 from paceline.model.device_identity import widest_float
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.devices import fake_device, fake_memory
 from tests.support.models import difference, mse, regression, values
 

@@ -1,6 +1,6 @@
 import pytest
 
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 @pytest.fixture

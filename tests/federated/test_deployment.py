@@ -16,12 +16,12 @@ import torch
 from msgspec.structs import replace
 
 from paceline import cli, federated
-from paceline.comm.transport import FrameReader, connect, encode_head
 from paceline.errors import AuthError, JobError, ModelError, SaveError, ServerLost, TimedOut, TrainError
 from paceline.federated import messages as m
 from paceline.federated.deployment import keys, server_driver, wire
 from paceline.federated.deployment.connection import Connection, handshake
 from paceline.federated.run_folder import RunFolder
+from paceline.links.transport import FrameReader, connect, encode_head
 from paceline.protocol.messages import NextCheckpoint, RequestProject
 from tests.support import raw_events
 from tests.support.deployment import WAIT_S, in_background, wait_for

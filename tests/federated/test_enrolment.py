@@ -27,7 +27,7 @@ from paceline.federated.boundary import LimitError
 from paceline.federated.deployment import approved_code, joining, keys, lasting_site, site_file
 from paceline.federated.deployment.connection import Connection, current_study, handshake
 from paceline.federated.site.script_hash import file_hash
-from paceline.runtime.doctor.connection import check_connection
+from paceline.launching.doctor.connection import check_connection
 from tests.compat import record, record_features
 from tests.support import raw_events
 from tests.support.deployment import WAIT_S, in_background, wait_for

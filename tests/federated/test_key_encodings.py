@@ -4,7 +4,7 @@ import pytest
 
 from paceline import federated
 from paceline.federated.deployment import keys
-from paceline.runtime.cluster import invitation
+from paceline.launching.cluster import invitation
 
 each_encoding = pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 each_mark = pytest.mark.parametrize("mark", ["\ufeff", ""])

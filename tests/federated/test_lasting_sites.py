@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from paceline import federated
-from paceline.artifacts import folder_lock
 from paceline.errors import TrainError
 from paceline.federated.deployment import lasting_site
 from paceline.federated.site.script_hash import file_hash
+from paceline.store import folder_lock
 from tests.scripts import deployed_site
 from tests.support import raw_events
 from tests.support.deployment import WAIT_S, in_background, wait_for
@@ -219,7 +219,7 @@ def test_a_site_survives_crashes_rejoins_a_resumed_study_and_takes_its_child_alo
         study.wait(WAIT_S)
     assert re.findall(r"retrying in (\d+) s", output(hosts, "north")) == ["1", "2"]
 
-    holds_lock = "from paceline.artifacts.folder_lock import locked\nlock = locked(pathlib.Path())\nlock.__enter__()"
+    holds_lock = "from paceline.store.folder_lock import locked\nlock = locked(pathlib.Path())\nlock.__enter__()"
     write_site(north, STEP + holds_lock)
     with serve(hosts, resume=study.folder, rounds=10**6) as study:
         wait_for(lambda: list(raw_events.stream(study.folder / "events/server.jsonl", "round")))

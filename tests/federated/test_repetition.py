@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from paceline.federated import simulate
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ from sklearn import metrics
 from torch import nn
 
 from paceline import cli
-from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import JobError, PacelineError
 from paceline.federated import FederatedRun, Settings, simulation
 from paceline.federated.report import Progress
+from paceline.monitor.watch.monitor import Monitor
 
 simulate = functools.partial(simulation.simulate, name="run")
 

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from paceline import codecs, federated
-from paceline.comm.transport import FrameReader, auth, connect, encode_head
-from paceline.comm.transport.frames import HEADER, MAGIC, SCRATCH_BYTES, VERSION
 from paceline.errors import AuthError, FrameError
 from paceline.federated import messages as m
 from paceline.federated.compression import compress, decompress
 from paceline.federated.deployment import keys, wire
+from paceline.links.transport import FrameReader, auth, connect, encode_head
+from paceline.links.transport.frames import HEADER, MAGIC, SCRATCH_BYTES, VERSION
 from paceline.model.tensor_bytes import as_bytes, from_bytes
 from tests.fuzz.inputs import Choices, altered, arbitrary, damaged, type_info
 from tests.support.deployment import WAIT_S

@@ -29,24 +29,24 @@ import psutil
 from torch import nn
 
 from paceline import job as jobs
-from paceline import log
-from paceline.artifacts.checkpoints import failed_checks
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.run import make_folder
-from paceline.comm import transport
+from paceline.client.interrupts import Interrupts
+from paceline.client.run_files import RunFolder
 from paceline.errors import PacelineError, WrongWay
-from paceline.exchange.client.interrupts import Interrupts
-from paceline.exchange.client.run_files import RunFolder
-from paceline.parallel.automatic import measurement, prediction, real_steps, step_watch, whole_step
-from paceline.parallel.sharing import audit_schedule
-from paceline.runtime.process import fork_server, split_worker_parts  # noqa: F401 (forks need not import it again)
-from paceline.runtime.process.server_session import run_server
-from paceline.runtime.process.setup import configure_process, die_with_parent
-from paceline.runtime.process.spec import ProcessSpec, follower_log
-from paceline.runtime.process.worker_session import Session
-from paceline.split_worker.machines.group import MachineGroup
+from paceline.launching.processes.setup import configure_process, die_with_parent
+from paceline.launching.processes.spec import ProcessSpec, follower_log
+from paceline.links import transport
+from paceline.machines.choice import measurement, prediction, real_steps, step_watch, whole_step
+from paceline.machines.joining.group import MachineGroup
+from paceline.run.session import fork_server, split_worker_parts  # noqa: F401 (forks need not import it again)
+from paceline.run.session.server_session import run_server
+from paceline.run.session.worker_session import Session
+from paceline.split.sharing import audit_schedule
+from paceline.store.checkpoints import failed_checks
+from paceline.store.events.event_log import EventLog
+from paceline.store.run import make_folder
 from paceline.train import preparation
 from paceline.train.patches import table
+from paceline.utils import log
 from tests.machines import tour
 
 WAYS = {

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from paceline.parallel.divided import bodies
+from paceline.machines.divided import bodies
 from tests.generated.test_loops import plainly, run
 from tests.machines.planted_faults import FAULTS
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from paceline.parallel.sharing import own_inputs
+from paceline.split.sharing import own_inputs
 from tests.generated.machines import WAYS
 
 GIVEN = ["turns", "divided", "pipeline"]

@@ -34,8 +34,8 @@ from transformers import (
 from trl import SFTConfig, SFTTrainer
 
 from paceline.integrations.huggingface import distributed
-from paceline.parallel.trials import is_auditing
-from paceline.parallel.whole.scope import using_shards
+from paceline.model.passes.trials import is_auditing
+from paceline.split.whole.scope import using_shards
 from tests.machines import tour
 
 WORDS, BLOCKS, PASSES = 32, 2, 3

@@ -14,7 +14,7 @@ from trl import SFTConfig, SFTTrainer
 import paceline
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from paceline.parallel.trials import is_auditing
+from paceline.model.passes.trials import is_auditing
 from tests.integrations.scripts import gpt
 from tests.integrations.test_trainer_scripts import SETTINGS, tokenizer
 from tests.support.deployment import wait_for

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from paceline.check.runner import check
 from paceline.job import job
-from paceline.runtime.check.runner import check
 
 SCRIPT = f"{Path(__file__).with_name('scripts.py')}:train"
 

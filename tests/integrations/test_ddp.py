@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from paceline.ddp.launch_commands import read_command
 from paceline.errors import JobError
-from paceline.runtime.ddp.launch_commands import read_command
-from tests.distributed.test_ddp_runs import TORCHRUN
+from tests.ddp.test_ddp_runs import TORCHRUN
 from tests.support.one_port import TwoHosts
 from tests.support.terminals import execute
 

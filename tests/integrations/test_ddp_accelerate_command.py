@@ -10,8 +10,8 @@ import pytest
 import torch
 from accelerate.commands import launch
 
+from paceline.ddp.launch_commands import Arrangement, RankCommand, arrange, read_command
 from paceline.errors import JobError
-from paceline.runtime.ddp.launch_commands import Arrangement, RankCommand, arrange, read_command
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from transformers import Trainer, TrainingArguments
 from paceline.errors import DataError, JobError, ScriptError
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.lockstep import Lockstep, ShardedLoader
 from tests.integrations.scripts import LanguageModel, gpt, rows
 

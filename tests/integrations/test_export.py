@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader, default_collate
 from transformers import AutoModelForCausalLM
 
-from paceline.artifacts.export import EXTRA_FILE, export
 from paceline.errors import ModelError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.export import EXTRA_FILE, export
 from tests.integrations.scripts import gpt, rows
 from tests.support.models import difference
 

@@ -15,8 +15,8 @@ from paceline.federated.simulation import simulate
 from paceline.federated.site import Site
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from paceline.log import notice
 from paceline.model.serialization.weights_file import load_weights
+from paceline.utils.log import notice
 from tests.integrations import scripts
 from tests.support.models import difference
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 from bitsandbytes.nn import Linear8bitLt
 
-from paceline.parallel import quantized, trials
-from paceline.parallel.sharing.snapshots import Snapshot
+from paceline.model.passes import quantized, trials
+from paceline.split.sharing.snapshots import Snapshot
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Importing an integration checks its library, and `paceline/libraries.py` lists all that the integrations override."""
+"""Importing an integration checks its library, and `utils/libraries.py` lists all that the integrations override."""
 
 import ast
 import importlib
@@ -10,10 +10,10 @@ import pytest
 import transformers
 
 import paceline.integrations
-from paceline import libraries
 from paceline.errors import VersionError
 from paceline.integrations.huggingface import distributed
 from paceline.integrations.huggingface.trainer import DistributedTrainer
+from paceline.utils import libraries
 
 ALL = [each for each in vars(libraries).values() if isinstance(each, libraries.Library)]
 TABLES = [table for each in ALL for table in (each.required, each.optional, each.recent)]

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.integrations.huggingface import Accelerator
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.lockstep import BatchInfo, Lockstep
+from paceline.utils.log import notice
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import transformers
 import trl
 from accelerate import PartialState
 
+from paceline.check.plain_worker import PlainWorker
 from paceline.integrations.huggingface import Accelerator, devices, distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.job import Job
-from paceline.runtime.check.plain_worker import PlainWorker
 from paceline.train.device import assign_device
 from paceline.train.library_loop import LibraryLoop
 from tests.integrations.scripts import gpt

@@ -181,7 +181,7 @@ def trainer(size):
 if "plain" in sys.argv:
     build, args = trainer(4)
 else:
-    from paceline.runtime.program import host_gpus
+    from paceline.launching.program import host_gpus
 
     host_gpus.DEVICE_TYPE = "cpu"  # The CPU stands for the GPU that this copy sees.
     build, args = trainer(2)

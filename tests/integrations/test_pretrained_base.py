@@ -13,13 +13,13 @@ from torch.utils.data import DataLoader
 from transformers import BitsAndBytesConfig, LlamaConfig, LlamaForCausalLM
 
 import paceline
-from paceline.artifacts.export import export
 from paceline.errors import SaveError
 from paceline.model import scratch
 from paceline.model.serialization.base_weights import Reference, ReferringReader, find_references
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.tensor_hashes import digest_of
-from paceline.parallel import state_stream
+from paceline.split import state_stream
+from paceline.store.export import export
 from tests.machines import pool
 from tests.machines.pool import Pool, assert_weights
 from tests.machines.test_large_models import watch_results

@@ -10,8 +10,8 @@ from torch import nn
 
 from paceline import Job
 from paceline.model import scratch
-from paceline.parallel.split_model import SplitModel
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.split.split_model import SplitModel
 from tests.integrations import recipes
 from tests.support.ranks import run_ranks
 from tests.support.ways import run_way

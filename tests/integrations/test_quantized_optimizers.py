@@ -16,9 +16,9 @@ import paceline
 from paceline import cli
 from paceline.errors import WorkerLost
 from paceline.integrations.huggingface import distributed
+from paceline.machines.choice.ways import Way
 from paceline.model.optimizers.coupling import find_coupling
-from paceline.parallel.automatic.ways import Way
-from paceline.parallel.sharing.memory import state_ratio
+from paceline.split.sharing.memory import state_ratio
 from tests.machines import tour
 from tests.machines.pool import assert_weights
 

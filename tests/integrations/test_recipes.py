@@ -12,7 +12,7 @@ import pytest
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts.export import export
+from paceline.store.export import export
 from tests.integrations import recipes
 from tests.integrations.recipes import Recipe
 from tests.support.models import difference

@@ -9,9 +9,9 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 import paceline
-from paceline.parallel.precision import apply_autocast, widen
-from paceline.parallel.recompute import apply_recompute
-from paceline.parallel.split_model import SplitModel
+from paceline.model.passes.precision import apply_autocast, widen
+from paceline.model.passes.recompute import apply_recompute
+from paceline.split.split_model import SplitModel
 from tests.integrations import scripts
 from tests.integrations.test_training import assert_equals_one_process, job
 from tests.support.ranks import run_ranks

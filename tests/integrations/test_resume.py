@@ -12,7 +12,7 @@ import torch
 import paceline
 from paceline.errors import DataError, SaveError, Suspended, WorkerLost
 from tests.integrations.scripts import train_resumable as train
-from tests.runtime.test_joining import end, python
+from tests.run.test_joining import end, python
 from tests.support.models import difference
 
 STOPS = (2, 4, 11)

@@ -19,9 +19,9 @@ from transformers import (
 
 from examples import large_model
 from paceline import Job
-from paceline.parallel import state_dicts
-from paceline.parallel.split_model import SplitModel
-from tests.parallel.split_cases import WORDS, Trial, batch, mean_loss
+from paceline.split import state_dicts
+from paceline.split.split_model import SplitModel
+from tests.split.split_cases import WORDS, Trial, batch, mean_loss
 from tests.support.ranks import run_ranks
 
 

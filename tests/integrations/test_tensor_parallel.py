@@ -8,7 +8,7 @@ import torch
 import transformers
 
 from paceline.errors import ModelError
-from paceline.parallel.tensor.plan import make_plan
+from paceline.split.tensor.plan import make_plan
 from tests.support.ranks import run_ranks
 from tests.support.tensor_parallel import compare_training, split
 
@@ -48,7 +48,7 @@ def loss_of(model):
     ],
 )
 def test_a_model_family_matches_one_process(family, settings, split_layer, capfd, monkeypatch):
-    monkeypatch.setattr("paceline.log.notice", print)
+    monkeypatch.setattr("paceline.utils.log.notice", print)
     model = build(family, **settings)
     for difference, names in run_ranks({"tensor": 2}, lambda mesh: compare_training(mesh, model, loss_of)):
         assert difference < 1e-7
@@ -89,7 +89,7 @@ def test_dora_layers_stay_replicated_and_raise_if_no_others_are_left():
 
 def test_heads_that_do_not_divide_name_the_nearest_size(monkeypatch):
     notices = []
-    monkeypatch.setattr("paceline.log.notice", notices.append)
+    monkeypatch.setattr("paceline.utils.log.notice", notices.append)
     make_plan(build("llama", hidden_size=72, num_attention_heads=9, num_key_value_heads=3), 2, None)
     assert re.search("9 attention heads.*tensor=3", notices[0])
 

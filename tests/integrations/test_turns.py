@@ -19,7 +19,7 @@ import paceline
 from paceline.integrations.huggingface import distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.integrations.lightning.closed_steps import is_closed
-from paceline.split_worker.same_result import trial_comparison
+from paceline.machines.same_result import trial_comparison
 
 PASSES, STEPS, COUNTED_STEP = 4, 16, 13
 LAYERS, PADDING = 10, 50

@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
 import paceline
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
-from paceline.artifacts.watch.monitor import Monitor
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
+from paceline.monitor.watch.monitor import Monitor
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
 
 ROWS = [{"x": torch.ones(1), "labels": torch.zeros(1)}] * 32
 """With two workers, batches of 2 and two micro-batches, an epoch has four steps."""

@@ -11,8 +11,8 @@ import paceline
 from paceline.errors import DataError, JobError, ModelError, PacelineError
 from paceline.federated.simulation import simulate
 from paceline.integrations.keras import PacelineCallback, load_weights, shard
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.keras.models import X, Y, build
 from tests.support.slow_link import pretend_slow_link
 

@@ -4,8 +4,8 @@ import numpy as np
 
 import paceline
 from examples import keras_digits
+from paceline.check.runner import check
 from paceline.integrations.keras import load_weights
-from paceline.runtime.check.runner import check
 from tests.keras.models import X, Y, build, train_killed, train_mixed
 
 

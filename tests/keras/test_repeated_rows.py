@@ -4,7 +4,7 @@ import pytest
 
 from paceline.federated.simulation import simulate
 from paceline.integrations.keras import PacelineCallback
-from paceline.log import notice
+from paceline.utils.log import notice
 from tests.keras.models import X, Y, build
 
 

@@ -6,8 +6,8 @@ import logging
 import torch
 
 from paceline.job import Job
-from paceline.parallel.automatic import measurement, whole_step
-from paceline.parallel.split_model import SplitModel, equalize_frozen
+from paceline.machines.choice import measurement, whole_step
+from paceline.split.split_model import SplitModel, equalize_frozen
 from tests.machines import tour
 from tests.support.ranks import run_ranks
 

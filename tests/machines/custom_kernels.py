@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn.attention.flex_attention import flex_attention
 
-from paceline.parallel.sharing import saved_tensors
+from paceline.split.sharing import saved_tensors
 
 WIDTH = 8
 WORDS = 12

@@ -7,10 +7,10 @@ fault leaves the machines equal to each other, so comparing their weights cannot
 import contextlib
 import itertools
 
-from paceline.parallel.divided import passes
-from paceline.parallel.sharing.gradient_sums import GradientSum
-from paceline.parallel.sharing.link_sum import LinkSum
-from paceline.split_worker.loop import clipping, immediate_clipping
+from paceline.machines.divided import passes
+from paceline.split.loop import clipping, immediate_clipping
+from paceline.split.sharing.gradient_sums import GradientSum
+from paceline.split.sharing.link_sum import LinkSum
 
 
 def _scale_terms(patch, factor_of):

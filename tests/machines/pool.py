@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 import paceline
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.store.checkpoints import checkpoint_folder
 from tests.machines import script
 from tests.support.deployment import WAIT_S, wait_for
 from tests.support.warm_python import WarmPython

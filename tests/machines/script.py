@@ -100,8 +100,8 @@ def pause(worker):
 
 if __name__ == "__main__":
     from paceline import cli
-    from paceline.comm import transport
-    from paceline.split_worker.machines.stage_store import StageStore
+    from paceline.links import transport
+    from paceline.machines.joining.stage_store import StageStore
 
     upload = StageStore._upload
     StageStore._upload = lambda *args: os.path.exists(NO_UPLOADS) or upload(*args)

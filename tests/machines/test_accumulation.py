@@ -14,10 +14,10 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import CheckFailed, ModelError, ScriptError
 from paceline.job import Job
-from paceline.parallel.sharing import delays
-from paceline.parallel.split_model import SplitModel
-from paceline.parallel.turns.delay_audit import DelayAudit
-from paceline.parallel.turns.rotation import Rotation
+from paceline.machines.turns.delay_audit import DelayAudit
+from paceline.machines.turns.rotation import Rotation
+from paceline.split.sharing import delays
+from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 WIDTH, CLASSES, PASSES, STEPS = 8, 1200, 4, 3
@@ -284,7 +284,7 @@ def assigned_gradients(model, ids):
 @pytest.mark.parametrize("one_pass", [gradient_penalty, gradient_norms, assigned_gradients], ids=lambda f: f.__name__)
 def test_autograd_grad_differentiates_a_pass_of_any_machine(one_pass, middle, monkeypatch):
     # Under `create_graph=True`, a custom function fails a check. This one only counts the passes.
-    monkeypatch.setattr("paceline.parallel.sharing.script_graph.is_known_function", lambda each: each is Probe)
+    monkeypatch.setattr("paceline.split.sharing.script_graph.is_known_function", lambda each: each is Probe)
     assert_like_one_process("turns", one_pass, lambda: Model(middle=middle(WIDTH)))
 
 
@@ -331,7 +331,7 @@ def test_each_pass_is_computed_once_and_its_logits_stay_where_they_are(one_pass)
 
 @pytest.mark.parametrize("way", ["turns", "shares"])
 def test_gradients_are_sent_once_in_a_step_and_during_the_last_backward_pass(way, monkeypatch):
-    monkeypatch.setattr("paceline.parallel.divided.bodies.CHEAP_BYTES", 0)  # The model stays one body.
+    monkeypatch.setattr("paceline.machines.divided.bodies.CHEAP_BYTES", 0)  # The model stays one body.
 
     def run(mesh, split):
         split, sent = split(model := Model().double()), []

@@ -13,8 +13,8 @@ from torch import nn
 import paceline
 from paceline import cli
 from paceline.cli.training import show_run
-from paceline.parallel.automatic import real_steps
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice import real_steps
+from paceline.machines.choice.ways import Way
 from tests.machines import script, tour
 from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import wait_for

@@ -9,8 +9,8 @@ from torch import nn
 
 from paceline.errors import CheckFailed
 from paceline.job import Job
-from paceline.parallel.findings import Precaution
-from paceline.parallel.split_model import SplitModel
+from paceline.protocol.findings import Precaution
+from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 PASSES, STEPS = 4, 6

@@ -12,8 +12,8 @@ from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import CheckFailed
-from paceline.parallel.divided import audits, bodies, division, mixing
-from paceline.parallel.sharing import audit_schedule, outputs
+from paceline.machines.divided import audits, bodies, division, mixing
+from paceline.split.sharing import audit_schedule, outputs
 from tests.support.ways import run_way
 
 STEPS, ROWS, LENGTH, WIDTH = 7, 9, 4, 6

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from paceline import job as jobs
 from paceline.errors import JobError
-from paceline.parallel.automatic import prediction, report, step_watch
-from paceline.parallel.automatic.memory_limits import may_fit
-from paceline.parallel.automatic.step_watch import StepTimes, StepWatch
-from paceline.parallel.automatic.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, SideCall, Way
-from paceline.parallel.divided.cost import DivisionCost
+from paceline.machines.choice import prediction, report, step_watch
+from paceline.machines.choice.memory_limits import may_fit
+from paceline.machines.choice.step_watch import StepTimes, StepWatch
+from paceline.machines.choice.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, SideCall, Way
+from paceline.machines.divided.cost import DivisionCost
 
 ROWS, MB, GB = 16, 1e6, 1e9
 

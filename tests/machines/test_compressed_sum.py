@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from paceline.codecs import sums
-from paceline.parallel.sharing.compressed_sum import CompressingCoder
-from paceline.parallel.sharing.link_sum import LinkSum
-from paceline.parallel.sharing.messages import LinkChannel
+from paceline.split.sharing.compressed_sum import CompressingCoder
+from paceline.split.sharing.link_sum import LinkSum
+from paceline.split.sharing.messages import LinkChannel
 from tests.machines.test_many_machines import Network, backward, new_leaves
 
 ERRORS = {"half:bf16": 0.01, "int16": 0.004, "8bit": 0.015, "int4": 0.2, "int2": 0.55, "sign": 0.85}

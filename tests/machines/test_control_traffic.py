@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.parallel.control_rounds import MAX_NEIGHBOURS
-from paceline.parallel.link_mesh import CONTROL, RELAYED
+from paceline.split.control_rounds import MAX_NEIGHBOURS
+from paceline.split.link_mesh import CONTROL, RELAYED
 from tests.machines.pool import assert_weights
 
 ROWS, PASSES, STEPS, COUNTED_STEP = 8, 2, 5, 3

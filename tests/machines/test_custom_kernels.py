@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
+from paceline.machines.divided.coupling import find_coupling
 from paceline.model import dirty_tracking, trees
-from paceline.parallel.divided.coupling import find_coupling
-from paceline.parallel.sharing import saved_tensors
-from paceline.parallel.sharing.dataflow import Dataflow
-from paceline.parallel.sharing.micro_batches import Workload
+from paceline.model.passes.micro_batches import Workload
+from paceline.split.sharing import saved_tensors
+from paceline.split.sharing.dataflow import Dataflow
 from paceline.train.patches import custom_kernels, table
 from tests.generated.machines import Machines
 from tests.machines.custom_kernels import KERNELS, Program, assert_shared_and_equal, compiled

@@ -12,10 +12,10 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.paced.jobs import Job as PacedJob
 from benchmarks.paced.model import PacedModel
-from paceline.parallel.sharing import delays, messages
-from paceline.parallel.sharing.kept_graphs import KeptGraphs
-from paceline.parallel.sharing.outputs import Summary
-from paceline.parallel.turns.passes import Report
+from paceline.machines.turns.passes import Report
+from paceline.split.sharing import delays, messages
+from paceline.split.sharing.kept_graphs import KeptGraphs
+from paceline.split.sharing.outputs import Summary
 from tests.machines.test_accumulation import on_machines, train
 
 WIDTH = 6

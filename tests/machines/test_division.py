@@ -7,10 +7,10 @@ from torch.nn import functional as F
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
-from paceline.parallel.divided.division import describe_terms, find_division, weighted_mean
-from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.pass_observer import PassObserver
-from paceline.parallel.sharing.micro_batches import Workload
+from paceline.machines.divided.division import describe_terms, find_division, weighted_mean
+from paceline.model.passes.micro_batches import Workload
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.pass_observer import PassObserver
 
 torch.manual_seed(0)
 MODEL, X = nn.Linear(3, 4), torch.randn(6, 5, 3)

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, Dataset
 import paceline
 from paceline.errors import PacelineError, ScriptError
 from paceline.job import Job
-from paceline.parallel import link_mesh
-from paceline.parallel.sharing import gradients
-from paceline.parallel.split_model import SplitModel
+from paceline.split import link_mesh
+from paceline.split.sharing import gradients
+from paceline.split.split_model import SplitModel
 from tests.machines.test_delays import _known_records  # noqa: F401
 from tests.support.ranks import run_ranks
 

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from paceline.errors import CheckFailed, ScriptError
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice.ways import Way
 from tests.machines.choosing import on_machines
 
 DIVIDED, PIPELINE = Way("divided", (0, 1), shares=(2, 1)), Way("pipeline", (0, 1), cuts=(2,), micro_batches=2)

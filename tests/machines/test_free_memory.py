@@ -6,7 +6,7 @@ import psutil
 import pytest
 import torch
 
-from paceline.parallel.free_memory import free_bytes
+from paceline.model.free_memory import free_bytes
 
 V2 = {"proc/self/cgroup": "0::/jobs/one\n", "sys/fs/cgroup/jobs/one/memory.current": "400"}
 V1 = "sys/fs/cgroup/memory/"

@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 from paceline.errors import CheckFailed
-from paceline.parallel import trials
-from paceline.parallel.audit import gradients
-from paceline.parallel.divided import bodies, passes
-from paceline.parallel.sharing import audit_schedule, delays
-from paceline.parallel.turns import delay_audit
+from paceline.machines.divided import bodies, passes
+from paceline.machines.turns import delay_audit
+from paceline.model.passes import trials
+from paceline.split.audit import gradients
+from paceline.split.sharing import audit_schedule, delays
 from tests.machines import planted_faults
 from tests.support.ways import run_way
 
@@ -122,7 +122,7 @@ def share(way, make, plant=lambda: None, time_share=1e9, **options):
     def rank(split):
         warnings = queue.SimpleQueue()
         handler = logging.Handler()
-        handler.addFilter(lambda record: record.levelno >= logging.WARNING or record.name == "paceline.parallel.mesh")
+        handler.addFilter(lambda record: record.levelno >= logging.WARNING or record.name == "paceline.split.mesh")
         handler.emit = lambda record: warnings.put(record.getMessage())
         logging.getLogger("paceline").addHandler(handler)
         logging.getLogger("paceline").setLevel(logging.INFO)

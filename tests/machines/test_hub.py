@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from paceline import job as jobs
-from paceline.comm import transport
+from paceline.links import transport
 from paceline.protocol import messages as m
 from paceline.protocol.actions import EndRun
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.membership.admission import Admission
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.runtime.server.coordinator_driver import run_state
-from paceline.runtime.server.machine_hub import MachineHub
+from paceline.run.server.coordinator_driver import run_state
+from paceline.run.server.machine_hub import MachineHub
 
 
 class Served:

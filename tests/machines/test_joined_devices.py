@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import paceline
-from paceline.artifacts.live.terminal_output import MergedErrors
 from paceline.errors import JobError
-from paceline.runtime.launch.machine_options import MachineOptions
+from paceline.launching.machine_options import MachineOptions
+from paceline.monitor.live.terminal_output import MergedErrors
 from paceline.train.device import count_devices
 from tests.devices import fake_device
 from tests.machines import script

@@ -10,21 +10,21 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import paceline
-from paceline.artifacts.checkpoints.transfer import Stream
-from paceline.artifacts.export import export
+from paceline.client.run_files import RemoteRunFolder
 from paceline.errors import PacelineError, SaveError
-from paceline.exchange.client.run_files import RemoteRunFolder
+from paceline.machines.choice.ways import Way
 from paceline.model import scratch
+from paceline.model.file_backed import file_backed_beyond
 from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.weights_file import save_weights
-from paceline.parallel import state_stream
-from paceline.parallel.automatic.ways import Way
-from paceline.parallel.file_backed import file_backed_beyond
-from paceline.parallel.sharing import moves
 from paceline.protocol.worker.requests import LeaseExpired
-from paceline.split_worker.exchange.rank_shards import RankShards
-from paceline.split_worker.exchange.whole_model import WholeModel
+from paceline.split import state_stream
+from paceline.split.exchange.rank_shards import RankShards
+from paceline.split.exchange.whole_model import WholeModel
+from paceline.split.sharing import moves
+from paceline.store.checkpoints.transfer import Stream
+from paceline.store.export import export
 from tests.machines import pool, tour
 from tests.machines.pool import assert_weights
 from tests.support.ways import run_way

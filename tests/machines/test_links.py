@@ -5,8 +5,8 @@ from itertools import pairwise, permutations
 
 import pytest
 
-from paceline.parallel.automatic import links
-from paceline.parallel.automatic.links import Link, order_stages
+from paceline.machines.choice import links
+from paceline.machines.choice.links import Link, order_stages
 from tests.support.ranks import run_ranks
 
 NEAR, FAR = Link(0.0002, 5e9), Link(0.02, 1e8)

@@ -13,14 +13,14 @@ from torch import nn
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ScriptError
-from paceline.parallel import link_mesh
-from paceline.parallel.control_rounds import MAX_NEIGHBOURS
-from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.sharing.gradient_sums import copy_from_first_rank
-from paceline.parallel.sharing.lazy_tensor import LazyTensor, Values, meta
-from paceline.parallel.sharing.link_sum import LinkSum
-from paceline.parallel.sharing.messages import LinkChannel
-from paceline.split_worker.loop.same_inputs import BatchOffers
+from paceline.split import link_mesh
+from paceline.split.control_rounds import MAX_NEIGHBOURS
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.loop.same_inputs import BatchOffers
+from paceline.split.sharing.gradient_sums import copy_from_first_rank
+from paceline.split.sharing.lazy_tensor import LazyTensor, Values, meta
+from paceline.split.sharing.link_sum import LinkSum
+from paceline.split.sharing.messages import LinkChannel
 
 TIMEOUT_S = 60
 

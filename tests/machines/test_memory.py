@@ -9,12 +9,12 @@ from torch import nn
 
 import paceline
 from paceline.errors import ModelError, TrainError, WayTooLarge
-from paceline.parallel.automatic import measurement, memory_limits, memory_watch, prediction
-from paceline.parallel.automatic.allocations import Allocations
-from paceline.parallel.automatic.measurement import step_copies
-from paceline.parallel.automatic.ways import Peaks, Size, Way
-from paceline.parallel.out_of_memory import missing_bytes
-from paceline.parallel.sharing.saved_tensors import SavedTensors
+from paceline.machines.choice import measurement, memory_limits, memory_watch, prediction
+from paceline.machines.choice.allocations import Allocations
+from paceline.machines.choice.measurement import step_copies
+from paceline.machines.choice.ways import Peaks, Size, Way
+from paceline.model.out_of_memory import missing_bytes
+from paceline.split.sharing.saved_tensors import SavedTensors
 from tests.machines import memory_script, pool
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import GB, MB, profile
@@ -47,7 +47,7 @@ def test_the_temporaries_of_a_step(settings, copies):
 
 
 def test_what_a_ulimit_refuses_is_missing(monkeypatch):
-    monkeypatch.setattr("paceline.parallel.out_of_memory.within_rlimits", lambda: [2 * MB])
+    monkeypatch.setattr("paceline.model.out_of_memory.within_rlimits", lambda: [2 * MB])
     assert (missing_bytes(MB, CPU), missing_bytes(5 * MB, CPU)) == (0, 3 * MB)
 
 
@@ -112,7 +112,7 @@ def test_a_trial_that_runs_out_of_memory_leads_to_smaller_passes(error, monkeypa
 
         return layers(Limited())
 
-    monkeypatch.setattr("paceline.parallel.automatic.measurement.BUDGET_S", 600)
+    monkeypatch.setattr("paceline.machines.choice.measurement.BUDGET_S", 600)
     ways, _ = on_machines(training(model, rows=16), memory=GRANTS)
     assert ways[0].micro_batches >= 4
 

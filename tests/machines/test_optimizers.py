@@ -113,7 +113,7 @@ def test_a_method_that_reads_gradients_is_refused(tmp_path):
 
 
 def train_without_memory(worker):
-    with mock.patch("paceline.split_worker.exchange.optimizer_placement.free_bytes", return_value=1000):
+    with mock.patch("paceline.split.exchange.optimizer_placement.free_bytes", return_value=1000):
         optimizer_script.train(worker)
 
 

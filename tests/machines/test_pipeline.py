@@ -13,13 +13,13 @@ from torch.nn import functional as F
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
-from paceline.parallel.pipeline import Pipeline
-from paceline.parallel.pipeline.weight_gradients import WeightGradients
-from paceline.parallel.sharing import deliveries
-from paceline.parallel.sharing.memory import MemoryPlan
-from paceline.parallel.sharing.messages import BLOCK, quantize
+from paceline.split.pipeline import Pipeline
+from paceline.split.pipeline.weight_gradients import WeightGradients
+from paceline.split.sharing import deliveries
+from paceline.split.sharing.memory import MemoryPlan
+from paceline.split.sharing.messages import BLOCK, quantize
 from tests.machines import script
-from tests.parallel.pipeline.models import WIDTH, Block, Net, square, vectors
+from tests.split.pipeline.models import WIDTH, Block, Net, square, vectors
 from tests.support import ranks
 from tests.support.pipelines import assert_trains_alike, split
 

@@ -4,8 +4,8 @@ import pytest
 
 import paceline
 from paceline import job as jobs
-from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import JobError
+from paceline.monitor.watch.monitor import Monitor
 from tests.machines import script
 from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights
 from tests.machines.test_recovery import restarts

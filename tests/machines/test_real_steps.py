@@ -5,14 +5,14 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from paceline.parallel.automatic import measurement, prediction, real_steps, speed, step_watch
-from paceline.parallel.automatic.kinds import KINDS
-from paceline.parallel.automatic.kinds.base import WayKind
-from paceline.parallel.automatic.kinds.everywhere import WholeCalls
-from paceline.parallel.automatic.real_steps import PassTime
-from paceline.parallel.automatic.step_clock import StepClock
-from paceline.parallel.automatic.step_watch import StepTimes
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice import measurement, prediction, real_steps, speed, step_watch
+from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.kinds.base import WayKind
+from paceline.machines.choice.kinds.everywhere import WholeCalls
+from paceline.machines.choice.real_steps import PassTime
+from paceline.machines.choice.step_clock import StepClock
+from paceline.machines.choice.step_watch import StepTimes
+from paceline.machines.choice.ways import Way
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import MB, accumulated, profile
 from tests.machines.test_falling_back import Particular, Shrinking, Storing, layers

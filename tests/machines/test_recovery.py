@@ -8,11 +8,11 @@ import pytest
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts.export import export
-from paceline.artifacts.watch.monitor import Monitor
 from paceline.errors import NoPlace, Suspended, WorkerLost
+from paceline.monitor.watch.monitor import Monitor
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.state_machine import Event
+from paceline.store.export import export
 from tests.machines import script
 from tests.machines.pool import TARGET, Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import in_background, wait_for

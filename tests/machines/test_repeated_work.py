@@ -8,9 +8,9 @@ import torch
 from msgspec.structs import replace
 
 from paceline import job as jobs
-from paceline.parallel.automatic import repeated_work
-from paceline.parallel.automatic.repeated_work import RepeatedWork, Sample, advice, workers_gain
-from paceline.parallel.split_model import SplitModel
+from paceline.machines.choice import repeated_work
+from paceline.machines.choice.repeated_work import RepeatedWork, Sample, advice, workers_gain
+from paceline.split.split_model import SplitModel
 from tests.machines.test_real_steps import accumulated
 from tests.support.ranks import run_ranks
 from tests.support.terminals import execute
@@ -99,7 +99,7 @@ PROGRAM = """
 import sys, time
 import torch
 import paceline
-from paceline.parallel.automatic import repeated_work
+from paceline.machines.choice import repeated_work
 
 encoded = []
 repeated_work.read_clock = lambda _: time.perf_counter() + 3600 * len(encoded)

@@ -10,11 +10,11 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.checkpoints import checkpoint_folder, failed_checks
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
 from paceline.errors import CheckFailed
-from paceline.parallel.findings import Precaution, Verdict
+from paceline.protocol.findings import Precaution, Verdict
+from paceline.store.checkpoints import checkpoint_folder, failed_checks
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
 from tests.support.warm_python import WarmPython
 
 STEPS, LATE_STEP = 12, 9

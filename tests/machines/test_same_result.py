@@ -12,10 +12,10 @@ from torch.nn import functional
 
 from paceline.errors import CheckFailed, ScriptError
 from paceline.job import Job
-from paceline.parallel.sharing.loss_record import LossSummary
-from paceline.parallel.split_model import SplitModel
-from paceline.split_worker.same_result import comparisons, likely_causes, trial_comparison
-from paceline.split_worker.same_result.comparisons import SameResult
+from paceline.machines.same_result import comparisons, likely_causes, trial_comparison
+from paceline.machines.same_result.comparisons import SameResult
+from paceline.split.sharing.loss_record import LossSummary
+from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 WAYS = {"turns": {"turns": [1, 1]}, "shares": {"shares": [1, 1]}, "pipeline": {"pipeline": 2, "cuts": [1]}}

@@ -24,10 +24,10 @@ from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers
 from paceline.errors import JobError
 from paceline.job import Job
-from paceline.log import notice
-from paceline.parallel.automatic import measurement
-from paceline.parallel.split_model import SplitModel
-from paceline.runtime.launch import modes
+from paceline.machines.choice import measurement
+from paceline.run.launcher import modes
+from paceline.split.split_model import SplitModel
+from paceline.utils.log import notice
 from tests.machines import script, tour
 from tests.machines.choosing import LeftOut, Machine
 from tests.support.ranks import run_ranks
@@ -107,7 +107,7 @@ SEEN_ELSEWHERE = {
     "reconnect_s": "machines.test_recovery:test_losing_a_machine_without_checkpoints_says_how_to_survive_it",
     "lease_s": "machines.test_hub:test_a_launched_machine_pauses_the_run_if_it_hangs_but_not_if_it_dies",
     "on_mismatch": "machines.test_joining:test_a_machine_with_other_data_or_code_is_refused_alone",
-    "command": "runtime.test_run_command:test_a_killed_training_process_is_replaced",
+    "command": "run.test_run_command:test_a_killed_training_process_is_replaced",
     "parallel.automatic": "machines.test_settings:test_a_way_without_stages_names_the_settings_that_need_them",
     "parallel.shares": "machines.test_settings:test_a_run_prints_each_line_once",
     "parallel.cuts": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",

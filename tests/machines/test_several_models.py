@@ -10,7 +10,7 @@ from torch import nn
 
 import paceline
 from paceline.errors import ModelError
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice.ways import Way
 from tests.machines.choosing import on_machines
 from tests.machines.pool import assert_weights
 from tests.machines.test_whole_steps import choices

@@ -8,7 +8,7 @@ from torch import nn
 
 from paceline.errors import ScriptError
 from paceline.job import Job
-from paceline.parallel.split_model import SplitModel
+from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 ROWS = torch.linspace(-1, 1, 48).view(12, 4)

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from paceline.job import Job
-from paceline.parallel.automatic import measurement, prediction
-from paceline.parallel.automatic.ways import Way
-from paceline.parallel.split_model import SplitModel
+from paceline.machines.choice import measurement, prediction
+from paceline.machines.choice.ways import Way
+from paceline.split.split_model import SplitModel
 from tests.machines import script, tour
 from tests.machines.choosing import Machine
 from tests.machines.pool import Pool, assert_weights

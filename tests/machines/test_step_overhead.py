@@ -12,10 +12,10 @@ from torch import nn
 
 import paceline
 from paceline.errors import PacelineError
-from paceline.exchange.common.optimizer_control import clip_
 from paceline.model.gradient_norms import FiniteGradients
-from paceline.parallel.whole.listing import ParameterListing
-from paceline.split_worker.loop import immediate_clipping
+from paceline.split.loop import immediate_clipping
+from paceline.split.whole.listing import ParameterListing
+from paceline.train.exchange.optimizer_control import clip_
 from tests.machines.pool import assert_weights
 
 LAYERS = 100

@@ -7,8 +7,8 @@ import pytest
 
 import paceline
 from paceline import job as jobs
-from paceline.comm.emulation import namespaces
 from paceline.errors import JobError, ModelError
+from paceline.links.emulation import namespaces
 from tests.machines import script
 from tests.machines.pool import Pool, assert_speaks_only_of_machines, assert_weights, launch
 from tests.support.deployment import wait_for

@@ -12,14 +12,14 @@ from torch.utils.checkpoint import checkpoint
 import paceline
 from paceline.config.parallel import Parallel
 from paceline.errors import DataError, ModelError
-from paceline.parallel.divided.division import find_division
-from paceline.parallel.divided.passes import _join
-from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.sharing import input_differences, randomness
-from paceline.parallel.sharing.common_draws import drawing_alike
-from paceline.parallel.sharing.input_differences import SEED_FIX, Inputs, Summary
-from paceline.parallel.sharing.micro_batches import Workload
-from paceline.split_worker.loop import same_inputs
+from paceline.machines.divided.division import find_division
+from paceline.machines.divided.passes import _join
+from paceline.model.passes.micro_batches import Workload
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.loop import same_inputs
+from paceline.split.sharing import input_differences, randomness
+from paceline.split.sharing.common_draws import drawing_alike
+from paceline.split.sharing.input_differences import SEED_FIX, Inputs, Summary
 from tests.support.pipelines import split
 from tests.support.ranks import run_ranks
 

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.checkpoints import failed_checks
 from paceline.errors import WorkerLost
-from paceline.parallel.automatic import measurement, real_steps, step_watch, timed_pass
-from paceline.parallel.automatic.ways import Layer, Machine, Profile
+from paceline.machines.choice import measurement, real_steps, step_watch, timed_pass
+from paceline.machines.choice.ways import Layer, Machine, Profile
+from paceline.store.checkpoints import failed_checks
 from tests.machines import script
 from tests.machines.pool import assert_weights
 from tests.machines.test_automatic import arrangements

@@ -1,8 +1,8 @@
 """Make machines change their way at every other step, in a given order, whatever they measure."""
 
-from paceline.parallel.automatic import prediction, real_steps, step_watch, whole_step
-from paceline.parallel.automatic.links import Link
-from paceline.parallel.automatic.ways import Way
+from paceline.machines.choice import prediction, real_steps, step_watch, whole_step
+from paceline.machines.choice.links import Link
+from paceline.machines.choice.ways import Way
 
 EVERY_WAY = [
     Way("divided", (0, 1), shares=(2, 1)),

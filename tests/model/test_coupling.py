@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from paceline.model.optimizers.coupling import find_coupling
-from paceline.parallel.sharing.memory import state_ratio
+from paceline.split.sharing.memory import state_ratio
 
 CPU = torch.device("cpu")
 

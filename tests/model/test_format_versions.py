@@ -9,9 +9,6 @@ from safetensors import safe_open
 from safetensors.torch import load, save_file
 from torch import nn
 
-from paceline.artifacts.export import export
-from paceline.artifacts.run import Run
-from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.model.serialization.frozen_archive import header_reserve
 from paceline.model.serialization.table_files import save_tables
@@ -20,6 +17,9 @@ from paceline.model.serialization.weights_file import complete_weights, save_wei
 from paceline.model.sparse.table_shard import TableShard
 from paceline.model.table_spec import SGD, TableSpec
 from paceline.model.tensor_hashes import digest_of
+from paceline.store.export import export
+from paceline.store.run import Run
+from paceline.utils.atomic_files import ARCHIVE
 
 KEY = "paceline.format_version"
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.optimizers.snapshot import restore, snapshot
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 
 
 class Registry:

@@ -13,7 +13,7 @@ from paceline.model.layout import lay_out
 from paceline.model.shard.store import ShardStore
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.model.tensor_bytes import from_bytes
-from paceline.runtime.server import shard_driver
+from paceline.run.server import shard_driver
 from tests.support.shards import Cluster, random_gradients
 
 

@@ -10,13 +10,13 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from paceline.artifacts.export import export
-from paceline.artifacts.run import Run
 from paceline.errors import ModelError, SaveError
 from paceline.model.layout import ITEMSIZES
 from paceline.model.serialization.weights_file import load_weights, save_weights
 from paceline.model.tensor_bytes import dtype_of
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.export import export
+from paceline.store.run import Run
 
 
 class Sharing(nn.Module):

@@ -15,12 +15,12 @@ import pytest
 import torch
 
 import paceline
-from paceline.artifacts.events import resumed_runs
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.trackers import forwarder, process
-from paceline.artifacts.trackers.points import PointReader
 from paceline.errors import JobError, TrainError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.monitor.trackers import forwarder, process
+from paceline.monitor.trackers.points import PointReader
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.events import resumed_runs
+from paceline.store.events.event_log import EventLog
 from paceline.train.resume.muted_output import muted
 
 Series = dict[str, list[tuple[int, float]]]

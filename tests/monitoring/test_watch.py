@@ -17,12 +17,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.watch.monitor import Monitor
 from paceline.federated import simulate
+from paceline.monitor.watch.monitor import Monitor
+from paceline.store.events.event_log import EventLog
 from tests.machines.pool import Pool
 from tests.monitoring.browser import opened
-from tests.split_worker.test_tensor_and_timeline import train as train_gpt
+from tests.split.worker.test_tensor_and_timeline import train as train_gpt
 from tests.support.watch import browse, fetch, watching, write_long_run
 
 MARKUP = '<img src="x"> \\ & ε'

@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.atomic_files import write_private
-from paceline.comm.transport import bind
-from paceline.comm.transport.auth import MAGIC
 from paceline.costs.profile_file import load
 from paceline.errors import AddressError, AuthError, JobError, ScriptError, TimedOut, TrainError
+from paceline.links.transport import bind
+from paceline.links.transport.auth import MAGIC
 from paceline.plan.measure import echo_server, links, model_step, remote_link
 from paceline.plan.measure.command import bench, check_out
+from paceline.utils.atomic_files import write_private
 from tests.support.models import HANGS_S, wait_for
 
 ROOT = Path(__file__).parents[2]

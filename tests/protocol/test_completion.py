@@ -5,7 +5,6 @@ import zlib
 import msgspec
 import pytest
 
-from paceline.artifacts.checkpoints.owner import FolderOwner
 from paceline.protocol import messages as m
 from paceline.protocol.actions import (
     CompleteCheckpoint,
@@ -18,7 +17,8 @@ from paceline.protocol.actions import (
 )
 from paceline.protocol.completion import events
 from paceline.protocol.completion.mirrors import IDLE_REPLY_S, STALLED_S
-from paceline.runtime.server.stage_copies import StageCopies
+from paceline.run.server.stage_copies import StageCopies
+from paceline.store.checkpoints.owner import FolderOwner
 from tests.protocol.test_checkpoint_timing import Served
 from tests.protocol.test_several_optimizers import sent
 

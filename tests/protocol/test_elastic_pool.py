@@ -11,7 +11,7 @@ from paceline.protocol.membership.arrivals import Timing
 from paceline.protocol.membership.elastic import GATHER_S, ElasticPool, Handover
 from paceline.protocol.membership.machines import Dissolve, Form, PoolMember
 from paceline.protocol.status import Status
-from paceline.runtime.launch.launcher import check_range_of_machines, settings_of
+from paceline.run.launcher.launcher import check_range_of_machines, settings_of
 
 GRACE_S, START_S, RECONNECT_S = 30.0, 120.0, 600.0
 

@@ -13,13 +13,13 @@ import torch
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.comm import transport
-from paceline.comm.transport import Link, encode_head
 from paceline.errors import FrameError
+from paceline.launching.cluster.invitation import Invitation
+from paceline.links import transport
+from paceline.links.transport import Link, encode_head
 from paceline.protocol import messages as m
 from paceline.protocol.coordinator.coordinator import Coordinator
-from paceline.runtime.cluster.invitation import Invitation
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.protocol.test_random_schedules import random_setting
 from tests.scripts.trains import dataset
 from tests.support.invalid_messages import nonsense

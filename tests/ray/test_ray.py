@@ -18,10 +18,10 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import AddressError, TimedOut
 from paceline.federated.simulation import simulate
-from paceline.runtime.api.serve import Serving
+from paceline.run.api.serve import Serving
+from paceline.store.checkpoints import checkpoint_folder
 from tests.scripts import multi_rank, simulated_clients
 from tests.support.models import mse, regression, small_model, wait_for
 from tests.support.raw_events import read_all, stream

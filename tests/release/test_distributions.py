@@ -20,9 +20,9 @@ SCRIPT = ROOT / "tests/support/trainer_script.py"
 DATA = {
     "py.typed",
     "codecs/kernels.c",
-    "artifacts/watch/page.js",
+    "monitor/watch/page.js",
     "costs/profiles/links.toml",
-    "runtime/program/site/sitecustomize.py",
+    "launching/program/site/sitecustomize.py",
 }
 """One file of each kind that a search for packages would miss."""
 

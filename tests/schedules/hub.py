@@ -15,7 +15,7 @@ from paceline.protocol.hub import hub as hubs
 from paceline.protocol.hub.elastic_hub import ElasticHub
 from paceline.protocol.manifest import stage_file
 from paceline.protocol.membership.machines import PoolMember
-from paceline.runtime.server.machine_hub import DECIDE_S, hub_of
+from paceline.run.server.machine_hub import DECIDE_S, hub_of
 from tests.schedules.folder import FULL
 from tests.schedules.machine_links import Piece, Stream, TunnelEnd, Upload
 from tests.schedules.processes import Link, Process

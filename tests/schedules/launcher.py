@@ -11,7 +11,7 @@ from paceline.protocol.lifecycle import supervision as sv
 from paceline.protocol.lifecycle.state_machine import Action, Event, Lifecycle, Role, Situation
 from paceline.protocol.membership.elastic import Handover
 from paceline.protocol.membership.leases import Member
-from paceline.runtime.launch.launcher import settings_of
+from paceline.run.launcher.launcher import settings_of
 from tests.schedules.hub import HubServer
 from tests.schedules.processes import KILLED, Process, RunProcess
 from tests.schedules.server import Primary, Server

@@ -18,8 +18,8 @@ from paceline.protocol.lifecycle.supervision import Order, Report
 from paceline.protocol.manifest import Manifest
 from paceline.protocol.membership.leases import Member
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.runtime.server.coordinator_driver import run_state
-from paceline.runtime.server.server import MAX_TICK_S
+from paceline.run.server.coordinator_driver import run_state
+from paceline.run.server.server import MAX_TICK_S
 from paceline.simulate.allreduce_time import CollectiveQueue
 from tests.schedules.folder import Example, ModelSlice, Weights
 from tests.schedules.processes import Link, RunProcess

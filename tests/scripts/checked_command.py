@@ -41,9 +41,9 @@ def train(worker):
 
         FAULTS[fault]()
         if "audited" not in sys.argv:  # The check must find the fault by itself.
-            from paceline.parallel.divided import bodies
-            from paceline.parallel.sharing.sum_check import SumCheck
-            from paceline.split_worker.loop.immediate_clipping import ImmediateClipper
+            from paceline.machines.divided import bodies
+            from paceline.split.loop.immediate_clipping import ImmediateClipper
+            from paceline.split.sharing.sum_check import SumCheck
 
             bodies.find_mismatch = lambda *_: ""
             SumCheck.verify = ImmediateClipper._check_scaling = lambda *_: None

@@ -13,10 +13,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from paceline import cli
-from paceline.comm.transport import FrameReader
 from paceline.federated import FederatedWorker
 from paceline.federated.deployment import keys, study_process
 from paceline.federated.deployment.connection import current_study
+from paceline.links.transport import FrameReader
 
 
 def marks(index: int) -> tuple[str, torch.Tensor]:

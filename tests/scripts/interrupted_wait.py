@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from paceline.exchange.client.connection import Client
+from paceline.client.connection import Client
 from paceline.protocol import messages as m
 from tests.support.models import wait_for
 

@@ -6,7 +6,7 @@ import time
 import torch
 
 import paceline
-from paceline.runtime.process import worker_session
+from paceline.run.session import worker_session
 from tests.scripts import trains
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ def _dawdle(worker, model, place):
 
 if __name__ == "__main__":
     from paceline import cli
-    from paceline.comm import transport
+    from paceline.links import transport
     from paceline.protocol.lifecycle import state_machine
 
     state_machine.UNWIND_S = 1.0 if "QUICK_UNWIND" in os.environ else state_machine.UNWIND_S

@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
 from tests.support.models import HANGS_S, mse, regression, small_model, wait_for
 
 PAUSED = "paused"

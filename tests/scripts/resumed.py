@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.store.checkpoints import checkpoint_folder
 from tests.support.models import regression, wait_for
 
 EPOCHS = 4

@@ -115,9 +115,9 @@ def switches_to_local_steps(worker: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
         dictate_timings(patch.setattr, lambda _: 1e5)
         patch.setattr("paceline.protocol.autotune.exchange_costs.CODECS", ("none",))
-        patch.setattr("paceline.split_worker.exchange.worker.steps_on_servers", lambda *_: True)  # as several workers
+        patch.setattr("paceline.split.exchange.worker.steps_on_servers", lambda *_: True)  # as several workers
         patch.setattr(
-            "paceline.exchange.local_sgd.overlapped.overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0}
+            "paceline.workers.local_sgd.overlapped.overlapped_settings", lambda *_: {"lr": 1.0, "momentum": 0.0}
         )
         train(worker)
     assert worker.steps_locally

@@ -12,9 +12,9 @@ from multiprocessing.connection import Connection
 
 import torch
 
-from paceline.exchange.groups.base import GroupBroken
-from paceline.exchange.groups.native.group import NativeGroup
-from paceline.exchange.groups.native.peer_links import PeerEndpoint
+from paceline.sums.group import GroupBroken
+from paceline.workers.groups.native.group import NativeGroup
+from paceline.workers.groups.native.peer_links import PeerEndpoint
 
 NUMEL = 200_000
 

@@ -18,7 +18,7 @@ from paceline.protocol.actions import Action
 from paceline.protocol.backends.servers import ServerBackend
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.membership.leases import Member
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.simulate import from_folder, simulate
 from tests.support.models import mse, regression, small_model
 
@@ -104,6 +104,6 @@ def compare(job: Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         rng, turns = random.Random(seed), deque[Turn]()
         monkeypatch.setattr("paceline.simulate.driver.Coordinator", listing(turns))
         expected = simulate(job, EXAMPLES, BATCH, EPOCHS, lambda *_, rng=rng: rng.expovariate(1.0)).actions()
-        monkeypatch.setattr("paceline.runtime.server.coordinator_driver.Coordinator", in_turn(turns))
+        monkeypatch.setattr("paceline.run.server.coordinator_driver.Coordinator", in_turn(turns))
         assert from_folder(launch_threads(train, job, runs=str(tmp_path)).folder) == expected
         assert not turns

@@ -10,11 +10,11 @@ import torch
 from rich.console import Console
 
 import paceline
-from paceline.artifacts.report import summary_tables
-from paceline.artifacts.report.summary import summarise
 from paceline.costs.profile_file import dump, load
+from paceline.monitor.report import summary_tables
 from paceline.plan.measure import host_profile, short_run
-from paceline.runtime.launch import launcher
+from paceline.run.launcher import launcher
+from paceline.store.events.summary import summarise
 from tests.simulate.test_prediction import profile
 from tests.support.models import mse, regression, small_model
 

@@ -15,21 +15,21 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.report.prediction_error import Calibration, StepProfile, measured
-from paceline.artifacts.report.summary import Summary
 from paceline.costs.hardware import Device, Exchange, Host, InRun, Link, Model, Profile, Serving, Work
 from paceline.costs.profile_file import dump, load
 from paceline.errors import JobError
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
 from paceline.plan.measure.short_run import read_events
 from paceline.plan.report.prediction_accuracy import ledger_table, read_ledger
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.simulate import simulate
 from paceline.simulate.prediction import prediction_log
 from paceline.simulate.prediction.cpu_costs import ComputeTime, estimate_compute_time
 from paceline.simulate.prediction.peak_memory import CONCURRENT_UPLOADS, peak_memory_bytes
 from paceline.simulate.prediction.step_time import TCP_GOODPUT, predict
+from paceline.store.events import event_types as ev
+from paceline.store.events.prediction_error import Calibration, StepProfile, measured
+from paceline.store.events.summary import Summary
 from tests.support.models import mse, regression, small_model
 
 POLICIES = ["bsp", "quorum:1", "ssp:1", "asp"]

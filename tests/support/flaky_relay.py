@@ -9,9 +9,9 @@ from multiprocessing.connection import wait
 
 import msgspec
 
-from paceline.comm.transport.address import parse
+from paceline.launching.cluster.invitation import Invitation
+from paceline.links.transport.address import parse
 from paceline.protocol import messages as m
-from paceline.runtime.cluster.invitation import Invitation
 from tests.support.models import wait_for
 
 

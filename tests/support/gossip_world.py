@@ -1,6 +1,6 @@
 """Run the coordinator with mock gossip workers under an arbitrary schedule.
 
-A worker's round ends when all its neighbours have started it. Workers block as in `paceline.exchange.gossip`.
+A worker's round ends when all its neighbours have started it. Workers block as in `paceline.workers.gossip`.
 """
 
 from collections import deque
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from paceline.comm.collectives.gossip_graphs import Graph
+from paceline.links.collectives.gossip_graphs import Graph
 from paceline.policies import BSP
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, EndRun, LogEvent, SendTo

@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from paceline.costs.units import Bytes
-from paceline.exchange.groups.base import GroupBroken
 from paceline.protocol import messages as m
+from paceline.sums.group import GroupBroken
 from tests.support.in_memory_transport import Network, Process
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from paceline.comm import transport
+from paceline.links import transport
 from paceline.protocol import messages as m
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -5,7 +5,7 @@ import socket
 import threading
 from collections.abc import Iterator
 
-from paceline.comm.endpoints import Endpoint
+from paceline.links.endpoints import Endpoint
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import paceline
-from paceline.artifacts.checkpoints import checkpoint_folder
+from paceline.store.checkpoints import checkpoint_folder
 from tests.scripts import left_running
 from tests.support.models import HANGS_S, wait_for
 from tests.support.warm_python import WarmPython

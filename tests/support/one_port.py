@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.support.terminals import Terminal
 
 PORT = 7000

@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.parallel.blocks import find_block_lists
-from paceline.parallel.mesh import RankMesh
-from paceline.parallel.pipeline import Pipeline
+from paceline.model.passes.blocks import find_block_lists
+from paceline.split.mesh import RankMesh
+from paceline.split.pipeline import Pipeline
 
 VOCABULARY = 37
 

@@ -21,12 +21,12 @@ import torch
 import torch.distributed as dist
 
 from paceline.config.parallel import Parallel, parse
-from paceline.parallel.divided import division
-from paceline.parallel.link_mesh import LinkMesh
-from paceline.parallel.mesh import RankMesh
-from paceline.parallel.sharing import audit_schedule
-from paceline.parallel.torch_mesh import TorchMesh
-from paceline.runtime.process.setup import die_with_parent, warm_up_optimizers
+from paceline.launching.processes.setup import die_with_parent, warm_up_optimizers
+from paceline.machines.divided import division
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.mesh import RankMesh
+from paceline.split.sharing import audit_schedule
+from paceline.split.torch_mesh import TorchMesh
 
 
 class QueueLinks:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.artifacts.events.event_log import Event, paths
+from paceline.store.events.event_log import Event, paths
 
 _decode = msgspec.json.Decoder(Event).decode
 

@@ -1,6 +1,6 @@
 """Find paceline's warnings in a run's output."""
 
-from paceline.log import PREFIX
+from paceline.utils.log import PREFIX
 
 CHOICES = (
     "gradients are summed among the workers",

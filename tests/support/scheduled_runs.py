@@ -12,23 +12,23 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.events.time_breakdown import Meter
+from paceline.client.connection import Client
+from paceline.client.interrupts import Interrupts
+from paceline.client.run_files import RunFolder
 from paceline.errors import ServerLost, Stopped, TrainError, WorkerLost
-from paceline.exchange import servers
-from paceline.exchange.allreduce.replica_operations import ReplicaOperations
-from paceline.exchange.allreduce.worker import AllReduceExchange
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.interrupts import Interrupts
-from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.interfaces import Exchange
 from paceline.policies import Policy
 from paceline.protocol import messages as m
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS
 from paceline.protocol.membership.log_locations import LogLocations
-from paceline.runtime.server.server import Server
+from paceline.run.server.server import Server
+from paceline.store.events.time_breakdown import Meter
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume.script_frames import ScriptCode
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.worker import Worker
+from paceline.workers import servers
+from paceline.workers.allreduce.replica_operations import ReplicaOperations
+from paceline.workers.allreduce.worker import AllReduceExchange
 from tests.support.in_memory_group import MemoryMeets, Room
 from tests.support.in_memory_transport import Network, Process
 from tests.support.policy_world import kept

@@ -5,10 +5,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.exchange.local_sgd import overlapped
-from paceline.exchange.servers import worker as servers
 from paceline.protocol import messages as m
 from paceline.protocol.autotune import tuner
+from paceline.workers.local_sgd import overlapped
+from paceline.workers.servers import worker as servers
 
 Patch = Callable[[Any, str, Any], None]
 

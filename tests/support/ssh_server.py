@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from paceline.comm.emulation import namespaces
+from paceline.links.emulation import namespaces
 from tests.support.processes import signal_all
 
 ALIAS = "gpu2"

@@ -6,7 +6,7 @@ import torch
 from torch.distributed.tensor.experimental import implicit_replication
 
 from paceline.config.parallel import Parallel
-from paceline.parallel.tensor import apply_tensor_parallel
+from paceline.split.tensor import apply_tensor_parallel
 
 
 def split(model, mesh, table=None):

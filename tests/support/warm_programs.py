@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 def use_warm_programs(patch):
     """Let this process start commands of the form `python SCRIPT ...` or `python -m MODULE ...` in forks."""
-    from paceline.runtime.program import copies, standby
+    from paceline.launching.program import copies, standby
     from tests.support.warm_python import WarmPython
 
     def start(words, *, stdout, env, **_):

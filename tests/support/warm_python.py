@@ -23,10 +23,11 @@ from pathlib import Path
 from types import ModuleType
 from unittest import mock
 
-from paceline.comm.emulation import namespaces
-from paceline.runtime.process import fork_client, fork_server, setup
-from paceline.runtime.process.fork_client import ForkedProcess, ForkServer
-from paceline.runtime.process.interpreter import THREADS, environment
+from paceline.launching.processes import fork_client, setup
+from paceline.launching.processes.fork_client import ForkedProcess, ForkServer
+from paceline.launching.processes.interpreter import THREADS, environment
+from paceline.links.emulation import namespaces
+from paceline.run.session import fork_server
 
 HASH_SEED = {"PYTHONHASHSEED": "0"}
 SERVER_VARIABLES = os.environ | HASH_SEED | dict.fromkeys(THREADS, "1")

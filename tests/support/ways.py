@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from paceline.job import Job
-from paceline.parallel.automatic import measurement, timed_pass
-from paceline.parallel.automatic.ways import Way
-from paceline.parallel.mesh import RankMesh
-from paceline.parallel.split_model import SplitModel
+from paceline.machines.choice import measurement, timed_pass
+from paceline.machines.choice.ways import Way
+from paceline.split.mesh import RankMesh
+from paceline.split.split_model import SplitModel
 from tests.machines import tour
 from tests.support.ranks import run_ranks
 

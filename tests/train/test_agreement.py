@@ -14,12 +14,12 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import ModelError, OptimizerError
-from paceline.exchange.common import weight_sampler
-from paceline.exchange.common.weight_sampler import WeightSampler
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import weights
 from paceline.protocol.agreement.settings import SettingComparison
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.train.exchange import weight_sampler
+from paceline.train.exchange.weight_sampler import WeightSampler
 from tests.support.raw_events import read
 
 FAULT_STEP, STEPS = 67, 170

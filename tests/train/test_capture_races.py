@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from paceline.errors import Suspended
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.resume.checkpointer import Checkpointer
 from tests.support.models import HANGS_S, difference, mse, regression, small_model, values, wait_for
 

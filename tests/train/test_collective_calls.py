@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ScriptError, TimedOut
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from tests.support.models import HANGS_S, difference, mse, regression, small_model, values
 
 

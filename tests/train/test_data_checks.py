@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.checks.duplicate_data import InputFingerprint
+from paceline.utils.log import notice
 
 Stderr = Callable[..., str]
 

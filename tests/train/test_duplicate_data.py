@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.support.models import mse, regression, small_model
 from tests.support.raw_events import read
 

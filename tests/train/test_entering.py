@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import Suspended
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.scheduler_pace import SchedulerPace
 from tests.support.models import wait_for
 from tests.train.test_schedules import KINDS

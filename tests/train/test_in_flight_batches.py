@@ -11,10 +11,10 @@ import torch
 from torch import nn
 
 from paceline.errors import DataError
-from paceline.log import notice
 from paceline.model.trees import count_examples
 from paceline.train.data.gradient_tracker import GradientTracker
 from paceline.train.data.in_flight_batches import InFlightBatches
+from paceline.utils.log import notice
 
 
 class Loop:

@@ -15,7 +15,7 @@ from paceline.errors import DataError
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.checks.process_setup import comparable_arguments, describe_setup
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.lockstep import Lockstep, ShardedLoader

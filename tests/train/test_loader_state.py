@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.model.serialization import state_dicts
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.data.loader_state import LoaderBookmarks
 from tests.support.models import wait_for
 from tests.train.test_resume import back_to, numbers

@@ -28,8 +28,8 @@ from torch.utils.data import (
 
 import paceline
 from paceline.errors import DataError
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.scripts import trains
 from tests.support.raw_events import read, read_all
 

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.checks import loss_reduction
 from paceline.train.checks.averaged_buffers import AveragedBufferCheck
 from paceline.train.checks.local_gradients import LocalGradientCheck, watch_hooks

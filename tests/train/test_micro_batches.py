@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import paceline
 from paceline.errors import DataError, ScriptError
 from paceline.train.micro_batches import BatchLoss
-from tests.split_worker import scripts
+from tests.split.worker import scripts
 
 
 def train(worker: paceline.Worker) -> None:

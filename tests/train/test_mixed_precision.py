@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader
 import paceline
 from paceline.errors import JobError, NonFiniteError, Suspended
 from paceline.job import job
-from paceline.parallel.precision import DTYPES
-from paceline.runtime.launch.threads import launch_threads
+from paceline.model.passes.precision import DTYPES
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.optim import loss_scaling
 from tests.support.models import difference
 

@@ -7,8 +7,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from paceline.errors import DataError
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 
 DATA = torch.arange(24.0)[:, None]
 

@@ -15,10 +15,10 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import OptimizerError, TrainError
-from paceline.exchange.common.gradient_changes import SentGradients
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.train.exchange.gradient_changes import SentGradients
 from paceline.train.patches import table
+from paceline.utils.log import notice
 from tests.support.models import difference, mse, regression, small_model, values
 
 BACKENDS = [{"via": "servers"}, {"via": "allreduce"}, {"via": "gossip"}, {"every": 2}]

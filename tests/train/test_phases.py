@@ -10,9 +10,9 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline import job as jobs
-from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import DataError, ModelError, OptimizerError, TrainError
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.checkpoints import checkpoint_folder
 
 GENERATOR = torch.Generator().manual_seed(0)
 X, Y = torch.randn(16, 4, generator=GENERATOR), torch.randn(16, 2, generator=GENERATOR)

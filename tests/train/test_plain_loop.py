@@ -16,9 +16,9 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from paceline.errors import ModelError, OptimizerError
-from paceline.log import notice
 from paceline.protocol.worker.requests import WorkerProtocol
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.support.models import HANGS_S, difference, mse, regression, small_model, values
 
 STEPS = 8

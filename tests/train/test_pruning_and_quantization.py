@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 import paceline
 from paceline.errors import ModelError, ScriptError
 from paceline.federated import simulate
-from paceline.log import notice
 from paceline.model.weighted_sums import buffer_mean
 from paceline.train.checks.averaged_buffers import CHECK_EVERY, AveragedBufferCheck
 from paceline.train.resume.pruned_weights import PrunedWeights
+from paceline.utils.log import notice
 
 X = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 

@@ -10,9 +10,9 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.checks.running_means import MeanTrace
+from paceline.utils.log import notice
 from tests.support.models import difference
 from tests.support.said import warnings_in
 

@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 from tqdm import tqdm
 
 from paceline.errors import ResumeError, TrainError
-from paceline.log import PREFIX, notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import PREFIX, notice
 from tests.support.models import difference
 
 DATA = TensorDataset(torch.linspace(-1, 1, 64).reshape(16, 4), torch.arange(16))

@@ -9,8 +9,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.artifacts.report.summary import summarise
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.events.summary import summarise
 
 ROWS, TOKENS = 14, 50
 

@@ -12,12 +12,12 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
-from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.export import export
-from paceline.artifacts.run import Run
-from paceline.comm.emulation import namespaces
 from paceline.errors import Suspended
-from tests.comm.test_namespaces import start
+from paceline.links.emulation import namespaces
+from paceline.store.checkpoints import checkpoint_folder
+from paceline.store.export import export
+from paceline.store.run import Run
+from tests.links.test_namespaces import start
 from tests.scripts import resumed
 from tests.scripts.resumed import EPOCHS, Net, fit
 from tests.support.models import HANGS_S, wait_for

@@ -18,12 +18,12 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 from paceline.errors import DataError, SaveError, Suspended
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.data import data_fingerprint
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.patches import torch_save
 from paceline.train.patches.file_writes import DURING_REPLAY, FileGuard
+from paceline.utils.log import notice
 
 IMAGES = torch.rand(100, 8, 8, generator=torch.Generator().manual_seed(0))
 LABELS = list(range(10)) * 10

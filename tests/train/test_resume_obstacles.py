@@ -9,10 +9,10 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import OptimizerError, ResumeError
-from paceline.log import notice
 from paceline.model.optimizers import snapshot
 from paceline.model.optimizers.restorability import FreshOptimizer
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 
 WARNING = "can be exported, but not resumed"
 

@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from paceline.errors import DataError, ModelError, ResumeError, SaveError
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.scripts.resumed import Noisy, Seen
 from tests.support.models import wait_for
 from tests.train.test_resume import back_to, numbers

@@ -12,8 +12,8 @@ import torch
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 from tests.support.models import HANGS_S
 
 EPOCHS, BATCHES = 2, 14

@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.job import Job
-from paceline.log import notice
 from paceline.train.data import script_collectives
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.script_collectives import ScriptCollectives
+from paceline.utils.log import notice
 
 EPOCHS = 2
 

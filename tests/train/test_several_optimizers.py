@@ -16,8 +16,8 @@ from torch.nn.utils.parametrizations import spectral_norm
 from torch.utils.data import DataLoader, TensorDataset
 
 import paceline.nn as pnn
-from paceline.artifacts.report.loss_curves import curve
-from paceline.runtime.launch.threads import launch_threads
+from paceline.monitor.report.loss_curves import curve
+from paceline.run.launcher.threads import launch_threads
 from tests.support.models import difference, values
 from tests.support.raw_events import read
 

@@ -14,10 +14,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import paceline
-from paceline.log import notice
 from paceline.model.batch_norm import replaced, training_layers, whole_batch_norm
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train import sync_batch_norm as said
+from paceline.utils.log import notice
 from tests.support.models import HANGS_S
 from tests.support.said import warnings_in
 

@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline.errors import Suspended
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
 from paceline.train.checks.fetch_order import LATE_FETCH
 from paceline.train.checks.local_gradients import KEPT
 from paceline.train.checks.script_checks import UNSAVED_GRADIENTS
+from paceline.utils.log import notice
 from tests.support.models import wait_for
 from tests.train.test_entering import die_once
 

@@ -16,10 +16,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from paceline.artifacts.checkpoints import checkpoint_folder
 from paceline.errors import ResumeError
 from paceline.model.serialization import state_dicts
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.store.checkpoints import checkpoint_folder
 from paceline.train.resume import variable_capture, variable_values
 from tests.train.test_resume import numbers
 

@@ -8,9 +8,9 @@ import torch
 from safetensors.torch import load_file
 
 import paceline
-from paceline import libraries
 from paceline.errors import Suspended, VersionError
 from paceline.federated import adapter
+from paceline.utils import libraries
 
 # With steps this short, the machines would choose to leave one of them idle.
 JOBS = {"workers": {"workers": 2}, "machines": {"machines": 2, "pipeline": 2}}

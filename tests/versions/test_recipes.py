@@ -12,8 +12,8 @@ import pytest
 import torch
 
 import paceline
-from paceline import libraries, torch_private
-from paceline.comm.transport import shared_memory
+from paceline.links.transport import shared_memory
+from paceline.utils import libraries, torch_private
 
 ROOT = Path(__file__).parents[2]
 HALF = {"batch": loop.BATCH // 2}
@@ -89,7 +89,7 @@ def test_workers_join_a_server(shell):
 
 
 def test_a_torchrun_program_gets_the_results_of_gloo(shell):
-    program = ROOT / "tests/distributed/programs/train.py"
+    program = ROOT / "tests/ddp/programs/train.py"
     shell.run(f"paceline run --ddp --workers 2 -- python {program} found.pt")
     torchrun = "python -m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     shell.finish(shell.start(f"{torchrun} {program} expected.pt", GLOO_SOCKET_IFNAME="lo"))

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from paceline.errors import JobError
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 SHORT: dict[str, tuple[str, tuple[str, ...], dict[str, Any]]] = {
     "nesterov": ("SGD", ("lr", "momentum"), {"lr": 0.7, "momentum": 0.9, "nesterov": True}),

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from paceline.config.values import convert, field_types
 from paceline.errors import JobError, nearest
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 Tensors = dict[str, Tensor]
 

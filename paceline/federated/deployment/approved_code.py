@@ -12,7 +12,7 @@ from types import CodeType, ModuleType
 from paceline.errors import JobError
 from paceline.federated.deployment.site_file import ListedScript
 from paceline.federated.site.script_hash import content_hash
-from paceline.runtime.script import loading
+from paceline.launching.script import loading
 
 logger = logging.getLogger(__name__)
 

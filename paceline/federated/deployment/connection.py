@@ -7,13 +7,13 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from paceline.comm.transport import EventLoop, Link, ask, connect_to_server
-from paceline.comm.transport.tls import WRONG_CERTIFICATE
 from paceline.errors import AddressError, AuthError, FrameError, ModelError, PacelineError, ServerLost, TimedOut
 from paceline.federated import messages as m
 from paceline.federated.deployment import wire
 from paceline.federated.deployment.keys import SiteKey
-from paceline.runtime.doctor.connection import NEW_KEY, OTHER_ENROLMENT
+from paceline.launching.doctor.connection import NEW_KEY, OTHER_ENROLMENT
+from paceline.links.transport import EventLoop, Link, ask, connect_to_server
+from paceline.links.transport.tls import WRONG_CERTIFICATE
 
 
 class OtherEnrolment(AuthError):

@@ -14,13 +14,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.artifacts import folder_lock
-from paceline.comm.endpoints import Endpoint, format_endpoints, read_endpoints
-from paceline.comm.transport import WILDCARD_HOSTS, bind, tls
-from paceline.comm.transport.advertised_address import advertised, loopback_warning
 from paceline.errors import JobError, nearest
 from paceline.federated.deployment import keys
 from paceline.federated.messages import Ledgers
+from paceline.links.endpoints import Endpoint, format_endpoints, read_endpoints
+from paceline.links.transport import WILDCARD_HOSTS, bind, tls
+from paceline.links.transport.advertised_address import advertised, loopback_warning
+from paceline.store import folder_lock
 
 logger = logging.getLogger(__name__)
 

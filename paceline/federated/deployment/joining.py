@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from paceline import signals
-from paceline.artifacts import folder_lock
 from paceline.config.values import convert
 from paceline.errors import JobError, PacelineError, ServerLost, SiteStopped, TrainError
 from paceline.federated import messages as m
@@ -21,10 +19,12 @@ from paceline.federated.deployment.connection import Connection, current_study
 from paceline.federated.report.text import printable
 from paceline.federated.site import Site, seeds
 from paceline.federated.site.known_folders import KnownFolders
-from paceline.runtime.process.exit_codes import use_exit_codes
-from paceline.runtime.script import loading
-from paceline.torch_private import check_torch
+from paceline.launching.processes.exit_codes import use_exit_codes
+from paceline.launching.script import loading
+from paceline.store import folder_lock
 from paceline.train.device import assign_device
+from paceline.utils import signals
+from paceline.utils.torch_private import check_torch
 
 logger = logging.getLogger(__name__)
 

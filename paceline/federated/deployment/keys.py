@@ -15,15 +15,15 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from paceline.artifacts import folder_lock
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
-from paceline.atomic_files import read_private, sync, write_private
-from paceline.comm.endpoints import format_endpoints, read_endpoints
-from paceline.comm.transport.address import endpoints_of, with_endpoints
-from paceline.comm.transport.advertised_address import prefer_loopback
-from paceline.comm.transport.tls import Identity, fingerprint
 from paceline.errors import JobError, nearest
+from paceline.links.endpoints import format_endpoints, read_endpoints
+from paceline.links.transport.address import endpoints_of, with_endpoints
+from paceline.links.transport.advertised_address import prefer_loopback
+from paceline.links.transport.tls import Identity, fingerprint
+from paceline.store import folder_lock
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
+from paceline.utils.atomic_files import read_private, sync, write_private
 
 CREDENTIALS = "credentials"
 SITES = "sites.json"

@@ -17,16 +17,16 @@ from pathlib import Path
 
 import msgspec
 
-from paceline import signals
-from paceline.artifacts import folder_lock
 from paceline.errors import AuthError, JobError, PacelineError, ServerLost, SiteStopped
 from paceline.federated.deployment import approved_code, joining, keys, site_file, study_process, wire
 from paceline.federated.deployment.connection import OtherEnrolment, current_study
 from paceline.federated.deployment.study_process import Assignment, Report
 from paceline.federated.report.text import printable
-from paceline.runtime.process import interpreter
-from paceline.runtime.process.exit_codes import use_exit_codes
-from paceline.runtime.script.loading import stop_loading
+from paceline.launching.processes import interpreter
+from paceline.launching.processes.exit_codes import use_exit_codes
+from paceline.launching.script.loading import stop_loading
+from paceline.store import folder_lock
+from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from paceline.posix import fcntl
+from paceline.utils.posix import fcntl
 
 
 @contextlib.contextmanager

@@ -16,7 +16,6 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from paceline._version import __version__
-from paceline.comm.transport import EventLoop, Link
 from paceline.costs.units import Seconds
 from paceline.errors import FrameError, JobError, TimedOut
 from paceline.federated import messages as m
@@ -26,7 +25,8 @@ from paceline.federated.report.text import printable
 from paceline.federated.run_folder import RunFolder
 from paceline.federated.server import Server
 from paceline.federated.server.rounds import MAX_NOTICES
-from paceline.log import notice
+from paceline.links.transport import EventLoop, Link
+from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 

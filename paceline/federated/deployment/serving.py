@@ -13,7 +13,6 @@ from typing import Any
 
 from msgspec.structs import fields, replace
 
-from paceline import signals
 from paceline.config.values import convert
 from paceline.errors import JobError, Suspended, TimedOut, TrainError
 from paceline.federated.deployment import enrolment as enrolments
@@ -23,9 +22,10 @@ from paceline.federated.deployment.server_driver import ServerDriver
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import RunFolder
 from paceline.federated.settings import Settings
-from paceline.runtime.process.exit_codes import use_exit_codes
-from paceline.runtime.script.loading import stop_loading
+from paceline.launching.processes.exit_codes import use_exit_codes
+from paceline.launching.script.loading import stop_loading
 from paceline.train.data.loader_signals import protecting_helpers
+from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from paceline.config.values import convert, field_types
 from paceline.errors import JobError, nearest
 from paceline.federated.boundary import LimitError, Limits
 from paceline.federated.deployment import keys
-from paceline.user_input import read_toml
+from paceline.utils.user_input import read_toml
 
 SHARED_KEYS = {"data": Any, "args": dict[str, Any], "argv": list[str], "allow": dict[str, Any]}
 """These apply to all scripts at the top of the file, and to one script in its table."""

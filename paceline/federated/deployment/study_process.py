@@ -13,7 +13,6 @@ from typing import Any, Literal, NoReturn
 import msgspec
 from msgspec import Struct
 
-from paceline import signals
 from paceline.errors import AuthError, Interrupted, JobError, PacelineError, ServerLost, TrainError
 from paceline.federated.boundary import LimitError
 from paceline.federated.deployment import approved_code, keys, site_file, wire
@@ -21,8 +20,9 @@ from paceline.federated.deployment.connection import OtherEnrolment, SessionOver
 from paceline.federated.deployment.joining import SiteDriver, own_device
 from paceline.federated.site import Site, seeds
 from paceline.federated.site.known_folders import KnownFolders
-from paceline.runtime.process.setup import die_with_parent, fast_exit
-from paceline.torch_private import check_torch
+from paceline.launching.processes.setup import die_with_parent, fast_exit
+from paceline.utils import signals
+from paceline.utils.torch_private import check_torch
 
 logger = logging.getLogger("paceline.federated.site")
 

@@ -10,9 +10,9 @@ import msgspec
 import numpy as np
 from msgspec import Meta, Struct
 
-from paceline.comm.transport import Link
 from paceline.errors import FrameError
 from paceline.federated import messages
+from paceline.links.transport import Link
 
 VERSION = 3
 """Raise this when a frame or message changes its meaning. `Join` and `Refused` must stay readable by every version."""

@@ -13,10 +13,10 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from paceline.federated.privacy import noise
 from paceline.federated.privacy.accounting import Release
-from paceline.log import notice
 from paceline.model.tensor_hashes import digest_of
 from paceline.train.data.epoch_order import Sampling
 from paceline.train.data.loader_views import SamplerProxy
+from paceline.utils.log import notice
 
 FIX = "Step once for each batch of the Poisson loader that make_private() returns, and prepare() that loader"
 NO_CREDIT = f"ε has no credit for sampling, because the steps did not use consecutive Poisson batches. {FIX}"

@@ -3,7 +3,7 @@
 from paceline import codecs
 from paceline.federated.privacy.accounting import Release
 from paceline.federated.settings import Settings
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 def round_release(settings: Settings, population: int, keeps_state: bool = False) -> Release:

@@ -17,8 +17,8 @@ from paceline.errors import OptimizerError
 from paceline.federated.privacy import noise
 from paceline.federated.privacy.accounting import Release
 from paceline.federated.privacy.batches import Batches, SecretSampler
-from paceline.libraries import OPACUS
 from paceline.train.data.loader_views import LoaderView, SamplerProxy
+from paceline.utils.libraries import OPACUS
 
 OPACUS.check()
 

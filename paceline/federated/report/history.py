@@ -5,10 +5,10 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.event_log import Event
-from paceline.artifacts.events.reader import replay
 from paceline.federated.report.roster import Attendance, Roster, Sources
+from paceline.store.events import event_types as ev
+from paceline.store.events.event_log import Event
+from paceline.store.events.reader import replay
 
 TYPES = (
     *(ev.Resume, ev.Connected, ev.Disconnected, ev.Revoked, ev.Initial, ev.Check, ev.Statistics),

@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from paceline.artifacts.events.event_log import Event
-from paceline.artifacts.report.plots import COLOURS, LITERAL, make_figure, save
 from paceline.errors import JobError, nearest
 from paceline.federated.report import text
 from paceline.federated.report.history import History
+from paceline.monitor.report.plots import COLOURS, LITERAL, make_figure, save
+from paceline.store.events.event_log import Event
 
 MAX_BARS = 16
 """More clients than this are shown as a histogram."""

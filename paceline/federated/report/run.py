@@ -6,7 +6,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from paceline.artifacts.export import FILE_SUFFIXES, write_plain
 from paceline.errors import JobError
 from paceline.federated import adapter, checkpoint, statistics
 from paceline.federated.messages import Tensors
@@ -17,7 +16,8 @@ from paceline.federated.run_folder import CHECKPOINT, EVENTS, SETTINGS, SIMULATI
 from paceline.federated.server import best as best_model
 from paceline.federated.settings import Settings
 from paceline.federated.statistics import result as statistics_file
-from paceline.user_input import read_json
+from paceline.store.export import FILE_SUFFIXES, write_plain
+from paceline.utils.user_input import read_json
 
 
 class FederatedRun:

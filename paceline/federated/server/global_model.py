@@ -10,8 +10,8 @@ from paceline.federated.algorithms import Algorithm, Average
 from paceline.federated.messages import Initial, Tensors
 from paceline.federated.server.state import State
 from paceline.federated.update_layout import UpdateLayout, add_change, is_finite
-from paceline.log import notice
 from paceline.model.weighted_sums import is_binary
+from paceline.utils.log import notice
 
 BLENDED_MASK = (
     "the clients' values of {!r} differ or have noise added, so the global model has a mask that no client chose. "

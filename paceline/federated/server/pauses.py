@@ -24,7 +24,7 @@ from paceline.federated.server.differences import listed, printable
 from paceline.federated.server.futility import Attempt, Futility, Streak
 from paceline.federated.server.rounds import Context, TrainingRound
 from paceline.federated.settings import Settings
-from paceline.log import notice
+from paceline.utils.log import notice
 
 MAX_FAULTS_OF_SITES = 4
 """A lenient run pauses after this many wasted attempts that were the fault of sites."""

@@ -14,7 +14,7 @@ from paceline.federated.server.differences import Difference, listed, printable,
 from paceline.federated.server.pauses import Pause, because_of
 from paceline.federated.server.rounds import Context, InitialRound, Round
 from paceline.federated.statistics.result import FILE, OTHER_ROWS, Inherited
-from paceline.log import notice
+from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from paceline.federated.server.aggregation import Total
 from paceline.federated.server.mechanism import BUDGET_SPENT, Mechanism
 from paceline.federated.settings import Settings
 from paceline.federated.update_layout import UpdateLayout
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 def check_first_round(settings: Settings) -> None:

@@ -23,7 +23,7 @@ from paceline.federated.server.secure_round import SecureRound
 from paceline.federated.server.state import Journal, State
 from paceline.federated.settings import Settings
 from paceline.federated.statistics.result import Inherited
-from paceline.log import notice
+from paceline.utils.log import notice
 
 RECONNECT_S = 60.0
 """Without `deadline_s`, a restarted server waits this long for the other clients after the first has reconnected."""

@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import nn
 
-from paceline.atomic_files import atomic_write
 from paceline.errors import DataError, JobError, PacelineError, nearest
 from paceline.federated import checkpoint
 from paceline.federated.boundary import Limits
@@ -24,9 +23,10 @@ from paceline.federated.simulation import pool, ray_pool, stored_partitions
 from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
 from paceline.federated.simulation.options import PLACEMENT, Options
-from paceline.log import notice
-from paceline.runtime.script import loading
-from paceline.user_input import canonical, read_json
+from paceline.launching.script import loading
+from paceline.utils.atomic_files import atomic_write
+from paceline.utils.log import notice
+from paceline.utils.user_input import canonical, read_json
 
 
 class SimulatedRun(FederatedRun):

@@ -19,7 +19,7 @@ from paceline.federated.settings import Settings
 from paceline.federated.simulation.options import Options
 from paceline.federated.site import FileStore, Site
 from paceline.federated.site.state import Store
-from paceline.runtime.script import loading
+from paceline.launching.script import loading
 from paceline.train import rng_state
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"

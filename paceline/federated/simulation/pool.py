@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 import torch
 
-from paceline import signals
 from paceline.errors import JobError, TimedOut, WorkerLost
 from paceline.federated import messages as m
 from paceline.federated.simulation.clients import Clients, Problem, Reply, Request
 from paceline.federated.site.state import Store
 from paceline.train.device import assign_device
+from paceline.utils import signals
 
 Frame = tuple[bytes, bytearray]
 

@@ -5,12 +5,12 @@
 
 from typing import Any
 
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.reader import replay
 from paceline.errors import DataError
 from paceline.federated import partitions
 from paceline.federated.run_folder import EVENTS, RunFolder
-from paceline.log import notice
+from paceline.store.events import event_types as ev
+from paceline.store.events.reader import replay
+from paceline.utils.log import notice
 
 
 def guard(folder: RunFolder, names: list[str]) -> None:

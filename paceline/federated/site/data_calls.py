@@ -11,7 +11,7 @@ from paceline.federated import messages as m
 from paceline.federated.boundary import MismatchError
 from paceline.federated.statistics import Statistics, sums
 from paceline.federated.statistics.result import from_pooled
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 class CheckWanted(BaseException):

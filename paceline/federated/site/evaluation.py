@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from paceline.federated import messages as m
 from paceline.federated.array_metrics import ArrayReports
 from paceline.federated.model_tensors import ModelTensors
-from paceline.log import notice
-from paceline.torch_private import version_of
 from paceline.train.base_worker import to_number
+from paceline.utils.log import notice
+from paceline.utils.torch_private import version_of
 
 MAX_ALWAYS_COMPARED = 10**6
 SUFFIX, NEW_LAYERS = "_after_local_training", "_with_new_local_layers"

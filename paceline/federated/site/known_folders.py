@@ -13,9 +13,9 @@ from urllib.parse import quote, unquote_to_bytes
 import msgspec
 from msgspec import Struct
 
-from paceline.atomic_files import atomic_write
 from paceline.errors import SaveError
-from paceline.log import notice
+from paceline.utils.atomic_files import atomic_write
+from paceline.utils.log import notice
 
 
 class Entry(Struct, frozen=True):

@@ -12,7 +12,7 @@ from paceline.federated.messages import Ledgers, Task
 from paceline.federated.privacy import site_ledgers
 from paceline.federated.site.known_folders import KnownFolders
 from paceline.federated.site.state import FileStore, Store
-from paceline.log import notice
+from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 

@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 
 from paceline.errors import DataError, OptimizerError, ScriptError, Stopped
-from paceline.log import notice
 from paceline.model import trees
 from paceline.model.optimizers.introspection import nested
-from paceline.torch_private import STEP_PRE_HOOKS
 from paceline.train.data.loader_views import LoaderView
 from paceline.train.library_loop import LibraryLoop
+from paceline.utils.log import notice
+from paceline.utils.torch_private import STEP_PRE_HOOKS
 
 MAX_EMPTY_PASSES = 1000
 """Ends a `while True` loop over a loader that yields nothing."""

@@ -9,7 +9,7 @@ from paceline.federated.privacy.clipping import clip
 from paceline.federated.secure_aggregation.client import MaskingClient
 from paceline.federated.settings import Settings
 from paceline.federated.update_layout import UpdateLayout
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 class NoSecretsError(PacelineError):

@@ -13,7 +13,7 @@ from paceline.federated.privacy.accounting import UNPROTECTED, Ledger, Release
 from paceline.federated.site.ledger_store import LedgerStore
 from paceline.federated.site.session import Session
 from paceline.federated.update_layout import difference
-from paceline.log import notice
+from paceline.utils.log import notice
 
 TAINTED = (
     "this site has earlier sent an update without noise, or has lost its ledger, so no ε holds for its records",

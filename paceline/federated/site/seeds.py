@@ -10,7 +10,7 @@ import torch
 
 from paceline.federated import messages as m
 from paceline.federated.site.state import Store
-from paceline.log import notice
+from paceline.utils.log import notice
 
 
 class Seeds(NamedTuple):

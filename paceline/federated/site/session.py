@@ -16,7 +16,6 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from paceline.artifacts.events.event_log import EventLog
 from paceline.errors import DataError, ModelError, Stopped
 from paceline.federated import adapter
 from paceline.federated import messages as m
@@ -29,7 +28,6 @@ from paceline.federated.site.evaluation import NEW_LAYERS, Reports
 from paceline.federated.site.loop import LocalLoop
 from paceline.federated.site.state import State
 from paceline.federated.statistics import result as statistics
-from paceline.log import notice
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.replica.cpu import check_buffer
 from paceline.model.serialization import state_dicts
@@ -37,7 +35,9 @@ from paceline.model.serialization.tensor_file import write_tensors
 from paceline.model.serialization.weights_file import encode_header
 from paceline.model.spec import BufferSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_name, from_bytes
+from paceline.store.events.event_log import EventLog
 from paceline.train.sync_batch_norm import FEDERATED, keep_local, sync_layers
+from paceline.utils.log import notice
 
 if TYPE_CHECKING:
     from paceline.federated.privacy.dp_sgd import DpSgd

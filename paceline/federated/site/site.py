@@ -12,8 +12,6 @@ import msgspec
 import torch
 from torch import nn
 
-from paceline.artifacts.events.event_log import EventLog
-from paceline.atomic_files import link
 from paceline.errors import Interrupted, SaveError, ScriptError
 from paceline.federated import adapter, boundary, compression, partitions, repetition
 from paceline.federated import messages as m
@@ -31,7 +29,9 @@ from paceline.federated.site.state import FileStore, State, StateHistory, Store
 from paceline.federated.site.worker import FederatedWorker
 from paceline.federated.statistics import result as statistics
 from paceline.federated.statistics import sums
-from paceline.log import notice
+from paceline.store.events.event_log import EventLog
+from paceline.utils.atomic_files import link
+from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 

@@ -7,11 +7,11 @@ from typing import Any, Protocol
 
 from safetensors import SafetensorError
 
-from paceline.atomic_files import atomic_write, sync
 from paceline.errors import SaveError
 from paceline.federated.messages import Task, Train
-from paceline.log import notice
 from paceline.model.serialization import state_dicts
+from paceline.utils.atomic_files import atomic_write, sync
+from paceline.utils.log import notice
 
 State = dict[str, dict[str, Any]]
 """A client's "local" layers, "kept" objects, "algorithm" state and compression "residuals", each by name."""

@@ -4,9 +4,9 @@ import hashlib
 import re
 from pathlib import Path
 
-from paceline.atomic_files import link
 from paceline.errors import SaveError
 from paceline.federated.messages import Task
+from paceline.utils.atomic_files import link
 
 STUDIES, MODEL, BEST = "studies", "model.safetensors", "best.safetensors"
 

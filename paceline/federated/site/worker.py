@@ -19,9 +19,9 @@ from paceline.federated.site.loop import ClientLoop
 from paceline.federated.site.session import Session
 from paceline.federated.statistics import Statistics, query
 from paceline.job import Job
-from paceline.log import notice
 from paceline.train.base_worker import BaseWorker, to_count, to_number
 from paceline.train.library_loop import LibraryLoop
+from paceline.utils.log import notice
 
 EMPTY_LOOP = (
     "metrics were reported after a loop over the prepared loader, which is empty while the global model is evaluated. "

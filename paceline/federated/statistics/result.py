@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 
-from paceline.atomic_files import atomic_write
 from paceline.errors import DataError, JobError
 from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Pooled
+from paceline.utils.atomic_files import atomic_write
 
 FILE = "statistics.json"
 HEADER_KEY = "paceline.inputs"

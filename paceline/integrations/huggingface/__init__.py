@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from paceline import libraries
+from paceline.utils import libraries
 
 if not (find_spec("accelerate") and find_spec("transformers")):
     raise ModuleNotFoundError(

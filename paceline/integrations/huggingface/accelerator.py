@@ -24,7 +24,6 @@ from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.library_state import AcceleratorProgress
 from paceline.integrations.huggingface.muted_trackers import muted
 from paceline.integrations.workers import lockstep_for
-from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import (
     TIMEOUT_S,
@@ -34,6 +33,7 @@ from paceline.train.lockstep import (
     numbers_in,
     register_missed_schedulers,
 )
+from paceline.utils.log import notice
 
 LOADER_FILE = "loader.paceline"
 """The file in the folder of `save_state` that holds the training loader's position and seed."""

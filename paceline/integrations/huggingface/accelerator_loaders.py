@@ -7,7 +7,6 @@ import torch
 from accelerate.state import GradientState
 
 from paceline.errors import DataError
-from paceline.log import notice
 from paceline.train.lockstep import (
     BatchInfo,
     EvaluationLoader,
@@ -17,6 +16,7 @@ from paceline.train.lockstep import (
     RetryDetector,
     ShardedLoader,
 )
+from paceline.utils.log import notice
 
 BYPASSED = (
     "training does not use the loader that prepare() returned, so every worker trains on the same batches. To skip "

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from paceline.errors import ScriptError
 from paceline.integrations.huggingface import process_state
-from paceline.libraries import TORCHMETRICS
-from paceline.log import notice
 from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce, waiting_blocks
+from paceline.utils.libraries import TORCHMETRICS
+from paceline.utils.log import notice
 
 COUNTED_ONCE = (
     "every worker has evaluated all of the data, because the loop gathered nothing in its first batch, so equal "

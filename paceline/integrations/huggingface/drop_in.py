@@ -16,7 +16,7 @@ from paceline.integrations import workers
 from paceline.integrations.huggingface import accelerator, plain_batch
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
 from paceline.integrations.huggingface.trainer import DistributedTrainer, distributed
-from paceline.runtime.program import host_gpus
+from paceline.launching.program import host_gpus
 from paceline.train.lockstep import Lockstep
 
 if TYPE_CHECKING:

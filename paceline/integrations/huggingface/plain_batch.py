@@ -10,7 +10,7 @@ from transformers import TrainingArguments
 
 from paceline.integrations import guards, pretrained
 from paceline.integrations.huggingface.devices import TRL_LOADER
-from paceline.runtime.program import host_gpus
+from paceline.launching.program import host_gpus
 from paceline.train.lockstep import Lockstep
 
 logger = logging.getLogger(__name__)

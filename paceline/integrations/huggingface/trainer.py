@@ -47,9 +47,9 @@ from paceline.integrations.huggingface.trainer_resume import TrainerResume
 from paceline.integrations.huggingface.training_mode import TrainingMode
 from paceline.integrations.huggingface.trl_metrics import DeferredMetrics, has_library_loss, has_library_steps
 from paceline.integrations.workers import lockstep_for
-from paceline.libraries import TRL
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import BatchInfo, EvaluationLoader, LoopCheckpoints, ShardedLoader
+from paceline.utils.libraries import TRL
 
 SEEDS_PER_ROUND = 1000
 """The distance between the data seeds of a federation's rounds. Trainer adds the epoch to the seed of its sampler."""

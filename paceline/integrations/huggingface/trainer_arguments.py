@@ -8,8 +8,8 @@ from typing import Any
 
 from paceline.errors import ScriptError
 from paceline.integrations.huggingface import process_state
-from paceline.log import notice
 from paceline.train.lockstep import Lockstep
+from paceline.utils.log import notice
 
 
 def configure_arguments(args: Any, lockstep: Lockstep) -> None:

@@ -11,8 +11,8 @@ import transformers
 
 from paceline.federated.repetition import has_repeated
 from paceline.integrations.huggingface.trainer_losses import LossHistory
-from paceline.log import notice
 from paceline.train.lockstep import Lockstep, ShardedLoader
+from paceline.utils.log import notice
 
 LOGGED_AT_EACH_STEP = ("loss", "learning_rate")
 """The worker already gets these values in every step, so Trainer's logs would only repeat them."""

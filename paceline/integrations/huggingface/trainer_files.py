@@ -13,9 +13,9 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from paceline.errors import SaveError
 from paceline.integrations.huggingface.process_state import as_one_process
-from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.train.lockstep import Lockstep, rng_state
+from paceline.utils.log import notice
 
 if TYPE_CHECKING:
     from transformers import Trainer as Base

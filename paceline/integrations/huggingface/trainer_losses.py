@@ -10,8 +10,8 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.trees import IGNORE_INDEX
-from paceline.torch_private import DisableTorchFunctionSubclass
 from paceline.train.lockstep import Lockstep
+from paceline.utils.torch_private import DisableTorchFunctionSubclass
 
 
 class ObservedCount(Tensor):

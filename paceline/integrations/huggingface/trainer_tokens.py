@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from paceline.integrations.huggingface.trainer_losses import ObservedCount
-from paceline.libraries import TRANSFORMERS
 from paceline.train.lockstep import Lockstep
+from paceline.utils.libraries import TRANSFORMERS
 
 
 def watch_count(tokens: Any, may_be_ignored: bool) -> Any:

@@ -1,6 +1,6 @@
 """Distributed and federated training for Keras 3 on TensorFlow, JAX or PyTorch. See docs/guides/libraries.md#keras."""
 
-from paceline import libraries
+from paceline.utils import libraries
 
 try:
     import keras  # noqa: F401

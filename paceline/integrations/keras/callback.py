@@ -14,9 +14,9 @@ from paceline.federated.site.worker import FederatedWorker
 from paceline.integrations.keras.epoch_metrics import average_logs
 from paceline.integrations.keras.state import FitState, SharedMomentum, has_own_step, other_optimizers
 from paceline.integrations.keras.torch_copy import TorchCopy, read
-from paceline.log import notice
 from paceline.policies import BSP
 from paceline.train.base_worker import BaseWorker
+from paceline.utils.log import notice
 
 MID_EPOCH = (
     "Keras continues in the middle of an epoch, so it computes and discards that epoch's earlier batches. If the data "

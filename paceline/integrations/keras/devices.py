@@ -5,7 +5,7 @@ import os
 
 import keras
 
-from paceline.log import notice
+from paceline.utils.log import notice
 
 TOO_LATE = (
     "TensorFlow has started before this process became a worker, so it uses the host's first GPU. Import "

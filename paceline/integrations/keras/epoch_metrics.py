@@ -5,8 +5,8 @@ from typing import Any
 import keras
 
 from paceline.integrations.keras.torch_copy import read
-from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
+from paceline.utils.log import notice
 
 DIFFERENT_RATES = (
     "the workers' Keras optimizers have different learning rates. Put PacelineCallback before callbacks such as "

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from paceline.artifacts.run import Run
 from paceline.errors import ModelError
 from paceline.model.serialization import weights_file
+from paceline.store.run import Run
 
 
 def read(variable: Any) -> Tensor:

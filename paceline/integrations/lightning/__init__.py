@@ -3,8 +3,8 @@
 import dataclasses
 from importlib.util import find_spec
 
-from paceline import libraries
 from paceline.integrations.workers import lightning_package
+from paceline.utils import libraries
 
 _library = dataclasses.replace(
     libraries.LIGHTNING,

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from paceline.integrations.lightning.package import Callback, LightningModule, ModelCheckpoint
-from paceline.torch_private import own_modules
+from paceline.utils.torch_private import own_modules
 
 HARMLESS_MEMBERS = {"log", "log_dict", "hparams", "device", "dtype", "global_step", "current_epoch"}
 

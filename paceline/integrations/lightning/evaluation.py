@@ -8,9 +8,9 @@ from torchmetrics import Metric
 from paceline.errors import ScriptError
 from paceline.integrations.lightning.package import Callback, LightningModule, move_data_to_device
 from paceline.integrations.lightning.state import make_result, result_state
-from paceline.log import notice
 from paceline.model import trees
 from paceline.train.lockstep import EvaluationLoader, Lockstep, reduce
+from paceline.utils.log import notice
 
 COLLECTED = (
     "{stage}_step has changed self.{name}, which now covers only this worker's share of the data. Use self.log or "

@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.log import ignoring_errors, notice
 from paceline.model import trees
-from paceline.torch_private import DisableTorchFunctionSubclass
+from paceline.utils.log import ignoring_errors, notice
+from paceline.utils.torch_private import DisableTorchFunctionSubclass
 
 
 class LayerHyperparameters:

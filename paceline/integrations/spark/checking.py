@@ -15,8 +15,8 @@ from paceline.errors import DataError, JobError
 from paceline.integrations.spark.driver import serialize, tensor_rows
 
 if TYPE_CHECKING:
+    from paceline.check.report import Report
     from paceline.job import Job
-    from paceline.runtime.check.report import Report
 
 
 def check(
@@ -51,8 +51,8 @@ def check(
     selected = tensor_rows(dataframe)
 
     from paceline import job as jobs
+    from paceline.check import runner
     from paceline.integrations.spark.task import spill
-    from paceline.runtime.check import runner
 
     sample = selected.limit(rows).toArrow()
     if len(sample) < 2:

@@ -17,9 +17,9 @@ from paceline.config import combinations
 from paceline.errors import DataError, JobError, ScriptError, WorkerLost, by_name
 
 if TYPE_CHECKING:
-    from paceline.artifacts.run import Run
     from paceline.job import Job
-    from paceline.runtime.api.serve import Serving
+    from paceline.run.api.serve import Serving
+    from paceline.store.run import Run
 
 INSTALL = "pip install '.[spark]' in paceline's clone"
 
@@ -72,7 +72,7 @@ def launch(
     from pyspark.sql.functions import xxhash64
 
     from paceline.integrations.spark import schema, task
-    from paceline.runtime.api.serve import serve
+    from paceline.run.api.serve import serve
 
     context = schema.context_of(dataframe)
     resolved = _resolve(context, job, resume, settings)
@@ -105,8 +105,8 @@ def tensor_rows(dataframe: Any) -> Any:
 
 def _resolve(context: Any, job: Job | None, resume: str | os.PathLike[str], settings: dict[str, Any]) -> Job:
     from paceline import job as jobs
-    from paceline.artifacts.run import Run
     from paceline.federated.settings import Settings
+    from paceline.store.run import Run
 
     if isinstance(job, Settings):
         combinations.require("Spark", jobs.Job(), "federation")

@@ -14,13 +14,13 @@ from pyspark.ml.param import Param, Params, TypeConverters, shared
 from pyspark.ml.util import DefaultParamsReadable, DefaultParamsWritable
 from pyspark.sql import functions, types
 
-from paceline.artifacts.run import Run
 from paceline.errors import DataError, JobError, ModelError, nearest
 from paceline.integrations.spark import columns, schema, supervised
 from paceline.integrations.spark.driver import launch
 from paceline.integrations.spark.partition import to_tensor
 from paceline.integrations.spark.persistence import ModelReader, Named, Writer
-from paceline.libraries import PYSPARK
+from paceline.store.run import Run
+from paceline.utils.libraries import PYSPARK
 
 PYSPARK.check()
 

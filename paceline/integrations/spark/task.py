@@ -18,7 +18,7 @@ from pyspark import AccumulatorParam, TaskContext
 
 from paceline.errors import DataError, WorkerLost
 from paceline.integrations.spark import columns
-from paceline.runtime.process.interpreter import hash_seed_variables
+from paceline.launching.processes.interpreter import hash_seed_variables
 
 
 class Outcomes(AccumulatorParam):

@@ -14,13 +14,13 @@ from typing import Any
 import cloudpickle
 import msgspec
 
+from paceline.client.interrupts import Interrupts
+from paceline.client.reconnection import RankTaken, RestartRequired
 from paceline.errors import PacelineError
-from paceline.exchange.client.interrupts import Interrupts
-from paceline.exchange.client.reconnection import RankTaken, RestartRequired
 from paceline.integrations.spark.partition import Partition
-from paceline.runtime.launch.follower_processes import FOLLOWER, FollowerProcesses, follow_parent
-from paceline.runtime.launch.joined_ranks import lead
-from paceline.runtime.launch.script_restart import wait_for_slot
+from paceline.run.launcher.follower_processes import FOLLOWER, FollowerProcesses, follow_parent
+from paceline.run.launcher.joined_ranks import lead
+from paceline.run.launcher.script_restart import wait_for_slot
 
 JOIN_S = 30.0
 """How long a worker retries the join handshake."""

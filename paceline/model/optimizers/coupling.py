@@ -19,7 +19,7 @@ from paceline.model.optimizers.snapshot import drop_state, flat_state, load_flat
 from paceline.model.random_states import seeded
 from paceline.model.serialization.optimizer_state import SCALAR_KEYS
 from paceline.model.tensor_hashes import digest_of
-from paceline.torch_private import TorchDispatchMode, schema_of
+from paceline.utils.torch_private import TorchDispatchMode, schema_of
 
 GRADIENT_SCALES = ((1.0, 1.0), (1e3, 1e-3), (1e-3, 1e3), (1e-4, 1e-4), (1e2, 1.0))
 """For each step, the size of the even and of the odd samples' gradients. Extreme ones pass the limits of clipping."""

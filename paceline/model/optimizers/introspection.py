@@ -13,7 +13,7 @@ import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paceline.torch_private import tree_leaves
+from paceline.utils.torch_private import tree_leaves
 
 BOOKKEEPING = frozenset({"params", "param_names", "param_groups", "defaults", "_opt_called", "_zero_grad_profile_name"})
 """Keys that describe the optimizer's structure, or that PyTorch writes for its own use."""

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from paceline.model.optimizers import introspection as custom
 from paceline.model.optimizers.paged import is_page_registry
 from paceline.model.random_states import seeded
-from paceline.torch_private import global_step_post_hooks, global_step_pre_hooks, own_modules, own_parameters
+from paceline.utils.torch_private import global_step_post_hooks, global_step_pre_hooks, own_modules, own_parameters
 
 MAX_ELEMENTS = 2**16
 """A larger parameter's sample is smaller, but still large enough for an 8-bit optimizer to quantize its state."""

@@ -25,7 +25,7 @@ from paceline.model.tensor_bytes import (
     same_bytes,
 )
 from paceline.model.tensor_hashes import FrozenDigests, digest_of
-from paceline.torch_private import foreach_copy_, own_buffers, own_modules, own_parameters
+from paceline.utils.torch_private import foreach_copy_, own_buffers, own_modules, own_parameters
 
 
 class Replica:

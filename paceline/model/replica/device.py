@@ -10,7 +10,7 @@ from paceline.model.replica.cpu import Replica, unversioned
 from paceline.model.replica.device_transfer import HostCopy, is_streamed, pinned_copy
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_of, flat, from_bytes, same_bytes
-from paceline.torch_private import foreach_copy_
+from paceline.utils.torch_private import foreach_copy_
 
 
 class DeviceReplica(Replica):

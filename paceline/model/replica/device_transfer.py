@@ -9,7 +9,7 @@ from torch import Event, Stream, Tensor
 from torch.accelerator import current_stream
 
 from paceline.model.tensor_bytes import flat
-from paceline.torch_private import foreach_copy_
+from paceline.utils.torch_private import foreach_copy_
 
 STREAMED = {"cuda", "xpu"}
 """Device types that can overlap copies with computation. Copies from other devices block."""

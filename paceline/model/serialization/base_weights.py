@@ -17,10 +17,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from torch import nn
 
-from paceline.atomic_files import BASE_KEY
 from paceline.errors import SaveError
 from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.tensor_bytes import as_bytes, dtype_of, from_bytes
+from paceline.utils.atomic_files import BASE_KEY
 
 
 class Base(Struct, frozen=True):

@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from paceline.atomic_files import ARCHIVE
 from paceline.model.serialization.tensor_writer import DTYPE_CODES
 from paceline.model.tensor_bytes import as_bytes, dtype_name
 from paceline.model.tensor_hashes import digest_of
+from paceline.utils.atomic_files import ARCHIVE
 
 
 def header_reserve(tensors: Mapping[str, Tensor]) -> dict[str, str]:

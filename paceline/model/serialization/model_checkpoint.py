@@ -21,7 +21,6 @@ import torch
 from msgspec import Struct
 from torch import Tensor
 
-from paceline.atomic_files import ARCHIVE
 from paceline.errors import SaveError
 from paceline.model.layout import ITEMSIZES, Chunk
 from paceline.model.serialization import tensor_writer
@@ -31,6 +30,7 @@ from paceline.model.serialization.tensor_reader import TensorReader
 from paceline.model.serialization.tensor_writer import Item
 from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_name
+from paceline.utils.atomic_files import ARCHIVE
 
 WORKER_COPY = "held"
 

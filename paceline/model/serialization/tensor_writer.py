@@ -10,8 +10,8 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
-from paceline.atomic_files import atomic_write
 from paceline.model.layout import ITEMSIZES
+from paceline.utils.atomic_files import atomic_write
 
 DTYPE_CODES = {
     "float64": "F64",

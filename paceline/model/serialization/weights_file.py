@@ -21,7 +21,7 @@ from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.sparse.embedding import IDS, ROWS, Embedding, find_embeddings, without_rows
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of
 from paceline.model.tensor_hashes import digest_of
-from paceline.torch_private import own_modules
+from paceline.utils.torch_private import own_modules
 
 FORMAT_VERSION = 1
 

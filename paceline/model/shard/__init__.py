@@ -5,7 +5,7 @@
 
 Workers push their gradients (*contributions*) chunk by chunk, and a shard holds them without applying them (*stages*
 them). The coordinator then orders an *update*: one optimizer step on a weighted average of some contributions. This
-package only computes. `runtime/server/shard_driver.py` connects it to the network.
+package only computes. `run/server/shard_driver.py` connects it to the network.
 
 Read the modules in this order:
 

@@ -1,7 +1,7 @@
 """Store a parameter server's shard of the weights, and update it with the gradients that workers have pushed.
 
 A shard consists of *chunks*, flat tensors that each join *slices* of some parameters or buffers, and of its rows of any
-sparse embedding *tables*. `runtime/server/shard_driver.py` owns the `ShardStore`, and calls it in each step:
+sparse embedding *tables*. `run/server/shard_driver.py` owns the `ShardStore`, and calls it in each step:
 
 1. `stage` and `stage_rows` hold each worker's gradient, its *contribution*, as the parts arrive.
 2. `reduce` is called only to clip by norm. It averages the contributions, and returns this shard's share of the norm.

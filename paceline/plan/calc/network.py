@@ -4,12 +4,12 @@ import math
 from collections.abc import Iterator
 from typing import Literal
 
-from paceline.comm.collectives import LinkCost, gossip_graphs, pick
 from paceline.costs import codecs, collectives, gossip, local_steps, transfer
 from paceline.costs.codecs import Codec
 from paceline.costs.collectives import Operation
 from paceline.costs.units import BitsPerSecond, Bytes, BytesPerSecond, Count, Number, Seconds, Share
 from paceline.errors import JobError
+from paceline.links.collectives import LinkCost, gossip_graphs, pick
 from paceline.plan.calc.registry import Line, entry
 
 NO_TIME = Seconds(0)

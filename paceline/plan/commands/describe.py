@@ -16,7 +16,7 @@ from paceline.plan.estimate.cluster import cluster
 from paceline.plan.estimate.task import MAX_BATCH, matmul_dtype
 from paceline.plan.models.description import Description
 from paceline.plan.models.loading import describe as read
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 
 def describe(

@@ -15,7 +15,7 @@ from paceline.plan.cli_support import Json, option, plain_console, write_text
 from paceline.plan.estimate.choices import Goal, Recompute, Schedule
 from paceline.plan.models.description import Description
 from paceline.plan.models.loading import describe
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 TOKENS_PER_STEP = 4e6
 """The default batch has about this many tokens, rounded to a power of two of examples per device."""

@@ -16,19 +16,19 @@ from torch import nn
 from paceline import job as jobs
 from paceline.codecs import Codec
 from paceline.codecs import parse as parse_codec
-from paceline.comm.collectives.gossip_graphs import degree
-from paceline.comm.collectives.gossip_graphs import parse as parse_graph
 from paceline.config.backends import AllReduce, Gossip, Shared
 from paceline.config.presets import PRESETS, flags
 from paceline.costs import collectives, gossip
 from paceline.costs.units import Bytes, Count
 from paceline.errors import JobError, ScriptError, TrainError
 from paceline.job import Job
+from paceline.launching.script.loading import load, parse
+from paceline.links.collectives.gossip_graphs import degree
+from paceline.links.collectives.gossip_graphs import parse as parse_graph
 from paceline.model.tensor_bytes import dtype_name
 from paceline.plan.cli_support import Json, plain_console
 from paceline.plan.measure.model_step import build
 from paceline.policies import BSP
-from paceline.runtime.script.loading import load, parse
 
 STEPS = 1000
 """The number of steps over which a varying sync interval is averaged."""

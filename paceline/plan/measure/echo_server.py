@@ -14,8 +14,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from paceline.comm.transport import EventLoop, bind
 from paceline.errors import AddressError, AuthError, FrameError, PacelineError, TimedOut
+from paceline.links.transport import EventLoop, bind
 
 HEAD = struct.Struct("!cIQ")
 """Request header: operation, count, payload size."""

@@ -12,12 +12,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from paceline.artifacts.events.cpu_steal import StealCounter
 from paceline.config.cpu_count import cores
 from paceline.costs.hardware import Device, Host, Link, Model, Profile, Serving
 from paceline.plan.measure import links, memory_bandwidth, remote_link
 from paceline.plan.measure.noise_filter import least_disturbed
 from paceline.plan.measure.timing import Sample, significant, spread
+from paceline.store.events.cpu_steal import StealCounter
 
 if TYPE_CHECKING:
     from paceline.plan.measure.model_step import Workload

@@ -12,13 +12,13 @@ import time
 from collections.abc import Iterator
 from typing import IO, Literal
 
-from paceline.comm.transport import connect
 from paceline.costs.hardware import Link
 from paceline.errors import AddressError, TimedOut
+from paceline.launching.processes.interpreter import path_variables
+from paceline.links.transport import connect
 from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, recv_exact
 from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
 from paceline.plan.measure.timing import Sample, repeat, spread, summarise
-from paceline.runtime.process.interpreter import path_variables
 
 START_S = 15.0
 CONNECT_S = 5.0

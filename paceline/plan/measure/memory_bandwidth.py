@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
-from paceline.comm.transport.shared_memory import free_bytes
 from paceline.costs.hardware import Link
+from paceline.links.transport.shared_memory import free_bytes
 from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
 from paceline.plan.measure.timing import Sample, repeat, spread, timed
 

@@ -24,10 +24,10 @@ from torch import nn
 
 from paceline.costs.hardware import Model
 from paceline.errors import ScriptError, TrainError, nearest
+from paceline.launching.script.loading import Script, parse
 from paceline.model.allocator import keep_freed_memory
 from paceline.plan.measure.matmul_flops import threads
 from paceline.plan.measure.timing import significant, spread, summarise
-from paceline.runtime.script.loading import Script, parse
 
 FIX = "write `return model, (x, y), loss` for loss(model(x), y), or `return model, (x, y)` if model(x, y) is the loss"
 MODULE = "__paceline_measured__"

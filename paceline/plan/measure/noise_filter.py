@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, StealCounter
+from paceline.store.events.cpu_steal import STEAL_THRESHOLD, StealCounter
 
 TRIES = 3
 LONG_S = 30.0

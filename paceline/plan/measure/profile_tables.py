@@ -2,9 +2,9 @@
 
 from rich.console import Console
 
-from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD, describe_steal
-from paceline.artifacts.report.summary_tables import in_bytes, show_table, table
 from paceline.costs.hardware import Profile, Spread, Work
+from paceline.monitor.report.summary_tables import in_bytes, show_table, table
+from paceline.store.events.cpu_steal import STEAL_THRESHOLD, describe_steal
 
 SMALL = ("", "m", "µ", "n")
 BUSY = 0.25

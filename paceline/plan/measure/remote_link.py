@@ -9,13 +9,13 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from paceline.atomic_files import read_private
-from paceline.comm.transport import bind, connect, network_address
-from paceline.comm.transport.address import parse
 from paceline.costs.hardware import Link
 from paceline.errors import AddressError, AuthError, JobError
+from paceline.links.transport import bind, connect, network_address
+from paceline.links.transport.address import parse
 from paceline.plan.measure.echo_server import answer, await_peer
 from paceline.plan.measure.links import CONNECT_S, measure
+from paceline.utils.atomic_files import read_private
 
 log = logging.getLogger(__name__)
 

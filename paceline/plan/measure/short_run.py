@@ -13,10 +13,6 @@ import msgspec
 import torch
 from torch import nn
 
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.event_log import paths
-from paceline.artifacts.events.reader import replay
-from paceline.artifacts.report.prediction_error import WARM_UP, StepProfile, measured
 from paceline.costs.hardware import Device, Exchange, InRun, Link, Model, Profile, Serving, Work
 from paceline.job import Job
 from paceline.model.layout import lay_out
@@ -24,9 +20,13 @@ from paceline.model.spec import ModelSpec
 from paceline.plan.measure.model_step import Workload, build
 from paceline.plan.measure.noise_filter import least_disturbed
 from paceline.plan.measure.timing import significant
-from paceline.runtime.api.launch import launch
+from paceline.run.api.launch import launch
 from paceline.simulate.prediction.cpu_costs import estimate_compute_time, server_costs
 from paceline.simulate.prediction.step_time import predict
+from paceline.store.events import event_types as ev
+from paceline.store.events.event_log import paths
+from paceline.store.events.prediction_error import WARM_UP, StepProfile, measured
+from paceline.store.events.reader import replay
 
 LEASE_S = 60.0
 """A long heartbeat timeout, because the host may be busy."""

@@ -10,7 +10,7 @@ from paceline.errors import JobError
 from paceline.plan.estimate.cluster import Cluster
 from paceline.plan.estimate.step_time import StepEstimator
 from paceline.plan.estimate.task import Task
-from paceline.user_input import canonical
+from paceline.utils.user_input import canonical
 
 MAX_MIXED_DEVICES = 32_768
 MAX_DEVICE_TYPES = 4

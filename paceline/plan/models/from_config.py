@@ -8,7 +8,7 @@ from typing import Any
 from paceline.errors import JobError
 from paceline.plan.models.description import Description, transformer
 from paceline.plan.models.transformer import MAX_DIMENSION, Latent, Transformer
-from paceline.user_input import canonical, read_json
+from paceline.utils.user_input import canonical, read_json
 
 GPT: dict[str, Any] = {}
 """The defaults of `Transformer`: plain MLPs, layer norms, biases and a tied head."""

@@ -17,7 +17,7 @@ from paceline.errors import JobError, PacelineError
 from paceline.nn import Embedding
 from paceline.plan.measure.model_step import Workload, build
 from paceline.plan.models.description import Description, Layer
-from paceline.torch_private import (
+from paceline.utils.torch_private import (
     FakeTensorMode,
     TorchDispatchMode,
     address_of,

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from rich.table import Table
 
-from paceline.artifacts.events.cpu_steal import STEAL_THRESHOLD
-from paceline.artifacts.report.summary_tables import table
 from paceline.errors import JobError
+from paceline.monitor.report.summary_tables import table
+from paceline.store.events.cpu_steal import STEAL_THRESHOLD
 
 AXES = ("host", "via", "link", "policy", "placement")
 FIGURES = {

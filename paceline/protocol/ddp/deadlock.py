@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping
 
-from paceline.parallel.deadlock import DeadlockDetector, Traffic
+from paceline.protocol.deadlock import DeadlockDetector, Traffic
 from paceline.protocol.messages.ddp import RankReport
 
 PATIENCE_S = 10.0

@@ -1,7 +1,7 @@
 """Server 0's decisions about machines: greet them, form and end their groups, and say farewell.
 
 The pool decides who belongs together. The hub adds what depends on the run: the order of the stages, and whether the
-end of a group is a restart. `runtime/server/machine_hub.py` drives it.
+end of a group is a restart. `run/server/machine_hub.py` drives it.
 """
 
 from collections.abc import Collection, Mapping

@@ -5,7 +5,7 @@ from typing import Any, Literal
 from msgspec import field
 
 from paceline.errors import JobError
-from paceline.parallel.findings import Precaution
+from paceline.protocol.findings import Precaution
 from paceline.protocol.messages.base import Message
 
 PROTOCOL = 16

@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import Struct, field
 
 from paceline.model.spec import ModelSpec
-from paceline.parallel.findings import Verdict
+from paceline.protocol.findings import Verdict
 from paceline.protocol.messages.agreement import Setup, Span, WeightSample
 from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.base import Message

@@ -2,7 +2,7 @@
 
 from msgspec import field
 
-from paceline.parallel.findings import Verdict
+from paceline.protocol.findings import Verdict
 from paceline.protocol.messages.base import Message
 
 

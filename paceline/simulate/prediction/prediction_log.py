@@ -8,22 +8,22 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
-from paceline.artifacts.events import event_types as ev
-from paceline.artifacts.events.best_effort_file import best_effort
-from paceline.artifacts.events.event_log import EventLog
-from paceline.artifacts.events.reader import replay
-from paceline.artifacts.report.downsampling import Downsampled
-from paceline.artifacts.report.prediction_error import WARM_UP, StepProfile
-from paceline.artifacts.report.summary import Summary
 from paceline.costs import profile_file
 from paceline.costs.hardware import Profile, deviation
 from paceline.errors import PacelineError
 from paceline.job import Job, label
 from paceline.model.spec import ModelSpec
-from paceline.posix import fcntl
 from paceline.simulate.prediction import cpu_costs
 from paceline.simulate.prediction.cpu_costs import ComputeTime
 from paceline.simulate.prediction.step_time import predict
+from paceline.store.events import event_types as ev
+from paceline.store.events.best_effort_file import best_effort
+from paceline.store.events.downsampling import Downsampled
+from paceline.store.events.event_log import EventLog
+from paceline.store.events.prediction_error import WARM_UP, StepProfile
+from paceline.store.events.reader import replay
+from paceline.store.events.summary import Summary
+from paceline.utils.posix import fcntl
 
 PROFILE_FILE = "hardware.toml"
 """Runs are predicted only if the working directory has this file."""

@@ -8,7 +8,6 @@ are limited by the busiest resource instead: a server, a link or the host's core
 from dataclasses import dataclass
 from statistics import harmonic_mean, mean
 
-from paceline.artifacts.report.prediction_error import StepProfile
 from paceline.config import combinations
 from paceline.costs import collectives, pipeline, stragglers, transfer
 from paceline.costs.hardware import Profile
@@ -21,6 +20,7 @@ from paceline.policies import BSP, SSP, Quorum
 from paceline.simulate.prediction import cpu_costs
 from paceline.simulate.prediction.cpu_costs import ComputeTime, ExchangeCosts, link_kind, relative_speed
 from paceline.simulate.prediction.peak_memory import peak_memory_bytes
+from paceline.store.events.prediction_error import StepProfile
 
 CHUNK_MESSAGE_BYTES, STEP_MESSAGE_BYTES = 70, 200
 """The approximate size of the messages that accompany a chunk and a step, in each direction."""

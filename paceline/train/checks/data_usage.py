@@ -3,8 +3,8 @@
 from collections import Counter
 from typing import Any
 
-from paceline.log import notice
 from paceline.model import trees
+from paceline.utils.log import notice
 
 STEPS_WITHOUT_LOADER = 10
 """A script may warm up for fewer steps than this before it reads its loader."""

@@ -5,7 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
-from paceline.torch_private import next_sequence_number, sequence_number_of
+from paceline.utils.torch_private import next_sequence_number, sequence_number_of
 
 CHECKED_STEPS = 10
 

@@ -12,11 +12,11 @@ from paceline.model.tensor_hashes import digest_of
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.schedule import check_number
 from paceline.protocol.agreement.settings import EDIT, MODE, STEP_COUNT
-from paceline.torch_private import BatchNormBase, DropoutBase
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
 from paceline.train.resume import object_registry
 from paceline.train.scheduler_pace import pace
+from paceline.utils.torch_private import BatchNormBase, DropoutBase
 
 COMMON_KEYS = ("lr", "weight_decay", "momentum", "betas", "eps")
 """A custom optimizer may keep its statistics under the other keys of a param group."""

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.replica.device_transfer import read_all
-from paceline.torch_private import backward_hooks, get_version
 from paceline.train.optim.loss_scaling import local
 from paceline.train.resume import object_registry
+from paceline.utils.torch_private import backward_hooks, get_version
 
 FIRST_STEPS, THEN_EVERY = 10, 100
 """The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""

@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, optim
 
-from paceline.torch_private import saved_argument, saves_argument
 from paceline.train.checks.local_gradients import Report
+from paceline.utils.torch_private import saved_argument, saves_argument
 
 ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
 MEAN, SUM = 1, 2

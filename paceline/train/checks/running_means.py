@@ -14,8 +14,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from paceline.model import trees
-from paceline.torch_private import is_compiled_in_place
 from paceline.train.patches import forward_hooks
+from paceline.utils.torch_private import is_compiled_in_place
 
 ADDITIONS = {"add", "sub", "radd", "rsub", "iadd", "isub", "copy", "neg", "mean"}
 COPIES = {"detach", "clone", "to", "float", "double", "type_as", "contiguous", "get", "set", "squeeze", "unsqueeze"}

@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from paceline.log import notice
 from paceline.train.resume import object_registry
+from paceline.utils.log import notice
 
 PROBED_STEPS = 3
 """The number of steps that shows whether a scheduler advances per batch or per epoch."""

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 
 from paceline.config import unused_settings
 from paceline.errors import ScriptError
-from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.mismatch import Difference
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
@@ -33,6 +32,7 @@ from paceline.train.checks.step_counters import StepCounterCheck
 from paceline.train.context import WorkerContext
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.deferred_clipping import Clipper
+from paceline.utils.log import notice
 
 UNEVEN_WINDOW = (
     "the script adds up the gradients of batches with {:g} and {:g} examples in one step, which may weigh them "

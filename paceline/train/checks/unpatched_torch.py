@@ -6,14 +6,14 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paceline.log import notice
 from paceline.model.optimizers.introspection import parameters_of
 from paceline.model.tensor_bytes import on_gradient
-from paceline.torch_private import version_of
 from paceline.train.context import WorkerContext
 from paceline.train.optim.deferred_clipping import Clipper
 from paceline.train.resume import object_registry
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import notice
+from paceline.utils.torch_private import version_of
 
 CLIPPING = (
     "gradients were changed between backward() and step(). PyTorch's clipping functions clip each worker's gradient "

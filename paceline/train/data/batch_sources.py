@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
-from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.train.data.epoch_draws import EpochDraws
 from paceline.train.data.epoch_order import copy_loader, digest
 from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_state import END, LoaderBookmarks
 from paceline.train.resume.sampler_state import SamplerState
+from paceline.utils.log import notice
 
 SEEDS_PER_JOB = 1_000_003
 """An epoch's seed is `job.seed * SEEDS_PER_JOB + epoch`."""

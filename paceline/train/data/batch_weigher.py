@@ -13,9 +13,9 @@ from typing import Any
 
 from torch import Tensor
 
-from paceline.log import notice
 from paceline.model import trees
 from paceline.train.data.batch_history import Batch, BatchHistory
+from paceline.utils.log import notice
 
 UNCOUNTED = (
     "half or more of the batches had no backward pass of their own, so they do not count in their step's weight. If "

@@ -33,11 +33,11 @@ from torch.utils.data import (
 
 from paceline.errors import ACCEPT_FIX, DataError
 from paceline.job import Job
-from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.data_samples import SPACED_EXAMPLES, differences, sampled_indices
 from paceline.train import generators
 from paceline.train.data.epoch_order import IsolatedRng, shallow_copy
+from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 

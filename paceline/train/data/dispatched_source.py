@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from paceline.exchange.client.connection import Client
+from paceline.client.connection import Client
 from paceline.model.random_states import seed_python
 from paceline.protocol import messages as m
 from paceline.protocol.dispatch.batch_dispatcher import batches_per_epoch

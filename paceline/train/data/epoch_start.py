@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from paceline.errors import ResumeError
-from paceline.log import ignoring_errors, notice
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
+from paceline.utils.log import ignoring_errors, notice
 
 REORDERED = "epoch {epoch} starts with another batch than before the interruption, so it may repeat or omit examples"
 SEED_LOADER = "seed the loader's shuffling by worker and epoch"

@@ -6,8 +6,8 @@ DataLoader's processes would exit with the server. It still ends once its owner 
 import signal
 import sys
 
-from paceline import signals
 from paceline.train.data.loader_signals import defers_sigterm
+from paceline.utils import signals
 
 if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
     signals.ignore(signal.SIGHUP)

@@ -16,12 +16,11 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from paceline.artifacts.events.time_breakdown import Meter
+from paceline.client.connection import Client
+from paceline.client.interrupts import runs_script
 from paceline.errors import DataError, Stopped
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.interrupts import runs_script
-from paceline.log import notice
 from paceline.protocol import messages as m
+from paceline.store.events.time_breakdown import Meter
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.in_flight_batches import InFlightBatches
@@ -32,6 +31,7 @@ from paceline.train.resume import script_loops
 from paceline.train.resume.peeks import Peeks
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import notice
 
 MAX_PEEKS = 10
 """After this many consecutive passes without training, their batches are skipped, to avoid an infinite loop."""

@@ -12,7 +12,7 @@ from multiprocessing import resource_tracker
 from multiprocessing.context import BaseContext, SpawnContext, SpawnProcess
 from typing import Any
 
-from paceline import signals
+from paceline.utils import signals
 
 FORK_SERVER_MODULE = "paceline.train.data.fork_server_signals"
 

@@ -12,11 +12,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from paceline.log import ignoring_errors, notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import generators, rng_state
 from paceline.train.data.epoch_order import digest
+from paceline.utils.log import ignoring_errors, notice
 
 KEPT_BOOKMARKS = 4
 """The newest bookmarks may lie beyond the loop's position, because batches are read ahead."""

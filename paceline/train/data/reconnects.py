@@ -7,7 +7,7 @@ The prepared loader calls `catch_up` before it sends a *progress report*, its po
 coordinator. `RunEntry` calls it before an epoch, and then `pop_has_reconnected`, to deal with missed epochs.
 """
 
-from paceline.exchange.client.connection import Client
+from paceline.client.connection import Client
 from paceline.model.serialization import state_dicts
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource

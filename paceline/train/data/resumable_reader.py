@@ -14,10 +14,9 @@ further batch. A loop that must know its next batch early calls `draw_ahead` ins
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from paceline.artifacts.events.time_breakdown import Meter
+from paceline.client.interrupts import runs_script
 from paceline.errors import PacelineError
-from paceline.exchange.client.interrupts import runs_script
-from paceline.log import notice
+from paceline.store.events.time_breakdown import Meter
 from paceline.train import rng_state
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource
@@ -28,6 +27,7 @@ from paceline.train.resume import script_loops
 from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import notice
 
 NOTHING = object()
 """Stands for no batch, since a loader may yield None."""

@@ -14,14 +14,14 @@ The prepared loader makes these calls. A worker that resumes from a checkpoint h
 import contextlib
 from collections.abc import Callable
 
-from paceline.exchange.client.connection import Client
-from paceline.log import notice
+from paceline.client.connection import Client
 from paceline.protocol import messages as m
 from paceline.train.data.batch_sources import BatchSource
 from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.reconnects import Reconnects
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import notice
 
 BEFORE_EPOCH = -1
 """A report's `read` is the number of batches read in its epoch, or this if the epoch's code has not begun."""

@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from paceline.job import Job, label
-from paceline.log import notice
-from paceline.torch_private import operation_count, process_groups
 from paceline.train.data.batch_sources import BatchSource
+from paceline.utils.log import notice
+from paceline.utils.torch_private import operation_count, process_groups
 
 FILLED = (
     "an epoch's last batch does not reach all workers, and the script uses torch.distributed. The others repeat that "

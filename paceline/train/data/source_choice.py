@@ -6,11 +6,9 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, Sampler
 
+from paceline.client.connection import Client
 from paceline.errors import DataError
-from paceline.exchange.client.connection import Client
-from paceline.log import notice
 from paceline.protocol import messages as m
-from paceline.torch_private import DataLoaderIterator
 from paceline.train import generators
 from paceline.train.data.batch_sources import (
     WHOLE,
@@ -23,6 +21,8 @@ from paceline.train.data.dispatched_source import DispatchedSource
 from paceline.train.data.epoch_order import copy_loader
 from paceline.train.data.loader_views import listed_sampling
 from paceline.train.data.strided_sources import EndlessSource, OwnDataSource, StridedSource
+from paceline.utils.log import notice
+from paceline.utils.torch_private import DataLoaderIterator
 
 
 def make_source(

@@ -7,8 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from paceline.exchange.client.connection import Client
-from paceline.log import notice
+from paceline.client.connection import Client
 from paceline.protocol import messages as m
 from paceline.train.data.batch_sources import (
     RESHUFFLED,
@@ -23,6 +22,7 @@ from paceline.train.data.epoch_start import EpochStart
 from paceline.train.data.loader_state import END, LoaderBookmarks
 from paceline.train.data.loader_views import SamplerProxy
 from paceline.train.data.shared_stream import read_shared
+from paceline.utils.log import notice
 
 PEEKED_BATCHES = 10
 """The number of a stream's first batches that are cached, in case the loop only peeks at them."""

@@ -5,7 +5,7 @@ steps. Read `peers.py`, `steps.py` and `training_loader.py` first. `resumable_lo
 `evaluation_loader.py` and `process_group.py` build on those three.
 """
 
-from paceline.parallel import waiting_blocks
+from paceline.model import waiting_blocks
 from paceline.train import rng_state
 from paceline.train.checks.schedule_length import ScheduleLengthCheck, numbers_in
 from paceline.train.device import on_assignment, select_device

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from paceline.errors import DataError, JobError, SaveError, ScriptError
-from paceline.log import notice
 from paceline.train import rng_state
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.library_loop import RunLoop
@@ -20,6 +19,7 @@ from paceline.train.resume import script_loops
 from paceline.train.resume.checkpointer import keep_nothing
 from paceline.train.resume.components import Stateful
 from paceline.train.resume.step_loops import NO_LOADER
+from paceline.utils.log import notice
 
 VOTE_S = 5.0
 """During local steps, the workers ask each other about this often whether a checkpoint is due."""

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from paceline.errors import DataError
-from paceline.log import notice
 from paceline.protocol.messages.gather import EVALUATION
 from paceline.train.data.epoch_order import Sampling, digest
 from paceline.train.data.loader_state import LoaderBookmarks
@@ -17,6 +16,7 @@ from paceline.train.data.loader_views import drawing_from, listed_sampling
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import Lockstep
 from paceline.train.lockstep.training_loader import LoaderWrapper
+from paceline.utils.log import notice
 
 DIVIDED = (
     "the evaluation loop gathers its results, so the workers divide its batches, and a sum that it does not gather "

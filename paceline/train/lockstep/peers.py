@@ -14,15 +14,15 @@ from typing import Any
 import msgspec
 from torch.utils.serialization import config as serialization
 
+from paceline.client.all_gather import ROUND_BYTES
 from paceline.errors import DataError, SaveError, WorkerLost
-from paceline.exchange.client.all_gather import ROUND_BYTES
-from paceline.log import notice
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
 from paceline.protocol.agreement.mismatch import Difference
 from paceline.train.base_worker import BaseWorker
 from paceline.train.data.data_fingerprint import DataFingerprint
 from paceline.train.lockstep.objects import decode, encode
+from paceline.utils.log import notice
 
 TIMEOUT_S = 1800.0
 

@@ -16,14 +16,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
-from paceline.distributed.collectives import Collective
-from paceline.distributed.process_group import BACKEND, CollectiveGroup, Options, for_one_device
 from paceline.errors import JobError, ScriptError
-from paceline.log import notice
 from paceline.model.tensor_bytes import as_bytes, from_bytes
-from paceline.torch_private import PICKLE_FUNCTION, UNPICKLE_FUNCTION, work_from_future
+from paceline.train.collectives.collectives import Collective
+from paceline.train.collectives.process_group import BACKEND, CollectiveGroup, Options, for_one_device
 from paceline.train.lockstep.objects import decode, encode
 from paceline.train.lockstep.peers import Peers, of_source
+from paceline.utils.log import notice
+from paceline.utils.torch_private import PICKLE_FUNCTION, UNPICKLE_FUNCTION, work_from_future
 
 REDIRECTED = (
     "all_gather", "all_gather_into_tensor", "all_gather_single", "all_gather_object", "all_reduce", "all_to_all",

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import DataError
-from paceline.log import notice
 from paceline.train.base_worker import BaseWorker
 from paceline.train.checks.loss_reduction import count_targets
 from paceline.train.library_loop import RunLoop
@@ -21,6 +20,7 @@ from paceline.train.lockstep.peers import TIMEOUT_S, Peers
 from paceline.train.lockstep.process_group import provide_process_group
 from paceline.train.patches import clipping
 from paceline.train.resume import object_registry
+from paceline.utils.log import notice
 
 PADDED = (
     "the labels contain padding (-100), but the loss is not a plain mean cross-entropy, so batches are "

@@ -6,10 +6,10 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.train.data.gradient_tracker import GradientTracker
 from paceline.train.optim.joint_clipping import JointClip
 from paceline.train.optim.sparse_gradients import SparseGradients
+from paceline.utils.log import notice
 
 SKIPPED_STEP = (
     "a worker skipped a step after clip_grad_norm_(), whose norm is local, so other workers may have stepped. Always "

@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
 from paceline.errors import OptimizerError
-from paceline.exchange.common.optimizer_control import ONE_PASS, WeightSample
-from paceline.exchange.interfaces import OptimizerHome
 from paceline.model.describe import is_standard
 from paceline.model.optimizers import introspection as custom
-from paceline.parallel.whole.parameter import WholeParameter
-from paceline.torch_private import version_of
+from paceline.split.whole.parameter import WholeParameter
+from paceline.train.exchange.interfaces import OptimizerHome
+from paceline.train.exchange.optimizer_control import ONE_PASS, WeightSample
+from paceline.utils.torch_private import version_of
 
 SYNCHRONOUS = 'use when = "bsp" and every = 1 with via = "servers" or "allreduce", without codec or rebuild_on_servers'
 

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from torch.nn.utils import clip_grad_value_, clip_grads_with_norm_, get_total_norm
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.joint_clipping import ClipTarget, JointClip
+from paceline.utils.log import notice
 
 OR_AVERAGE = "or call worker.average_gradients() before clipping"
 FREEZE = "freeze it with requires_grad_(False), or clip only the optimizer's parameters"

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paceline.client.all_gather import ROUND_BYTES
 from paceline.errors import ModelError
-from paceline.exchange.client.all_gather import ROUND_BYTES
 from paceline.model.tensor_bytes import as_bytes, from_bytes
 from paceline.model.weighted_sums import sum_dtype
 

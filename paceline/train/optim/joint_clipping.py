@@ -12,8 +12,8 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from paceline.exchange.common.optimizer_control import clip_
 from paceline.model.weighted_sums import sum_dtype
+from paceline.train.exchange.optimizer_control import clip_
 
 
 class ClipTarget(Protocol):

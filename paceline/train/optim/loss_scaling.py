@@ -12,9 +12,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from paceline.torch_private import post_accumulate_grad_hooks, sparse_values
 from paceline.train.optim.accumulation import Window
 from paceline.train.resume import object_registry
+from paceline.utils.torch_private import post_accumulate_grad_hooks, sparse_values
 
 INITIAL_SCALE = 2.0**16
 MIN_SCALE = 1.0

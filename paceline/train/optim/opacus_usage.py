@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from torch.optim import Optimizer
 
 from paceline.errors import OptimizerError
-from paceline.log import notice
 from paceline.model.optimizers.introspection import parameters_of
+from paceline.utils.log import notice
 
 PROBLEM = (
     "Opacus's ε does not hold in an ordinary run: the noise is not secret, and each worker counts only its own steps"

@@ -11,14 +11,14 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from paceline.errors import ModelError, OptimizerError
-from paceline.exchange.common.optimizer_control import STEP_HOOKS
-from paceline.exchange.interfaces import OptimizerHome
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.introspection import entries, usage
-from paceline.torch_private import mark_stepped
+from paceline.train.exchange.interfaces import OptimizerHome
+from paceline.train.exchange.optimizer_control import STEP_HOOKS
 from paceline.train.optim import opacus_usage
 from paceline.train.optim.custom_methods import OptimizerMethods
 from paceline.train.optim.sparse_gradients import SparseGradients
+from paceline.utils.torch_private import mark_stepped
 
 AddGroup = Callable[[], list[Tensor]]
 """Adds a param group to the user's optimizer, and returns its parameters."""

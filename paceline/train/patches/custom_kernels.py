@@ -16,12 +16,12 @@ import torch
 from torch import Tensor
 
 from paceline.model import trees
-from paceline.parallel.sharing.known_code import is_known_function
-from paceline.parallel.sharing.lazy_tensor import LazyTensor, UnknownShape
-from paceline.parallel.whole.parameter import WholeParameter
-from paceline.parallel.whole.tensor import WholeTensor
-from paceline.torch_private import compiler_error, skip_compiling_frame
+from paceline.split.sharing.known_code import is_known_function
+from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape
+from paceline.split.whole.parameter import WholeParameter
+from paceline.split.whole.tensor import WholeTensor
 from paceline.train.patches import function_apply
+from paceline.utils.torch_private import compiler_error, skip_compiling_frame
 
 logger = logging.getLogger(__name__)
 

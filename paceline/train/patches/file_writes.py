@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.errors import SaveError
-from paceline.log import notice
+from paceline.utils.log import notice
 
 WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
 MODEL_SUFFIXES = (*WEIGHTS_SUFFIXES, ".npy", ".npz", ".pkl", ".h5", ".onnx", ".tar")

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import torch
 from torch.nn.modules import module
 
-from paceline.torch_private import global_forward_hooks_with_kwargs
+from paceline.utils.torch_private import global_forward_hooks_with_kwargs
 
 Hook = Callable[..., None]
 

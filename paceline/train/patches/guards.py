@@ -14,9 +14,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline.errors import ModelError, OptimizerError
-from paceline.exchange.common.optimizer_control import is_exchange_stepping
-from paceline.log import notice
-from paceline.torch_private import tree_leaves
+from paceline.train.exchange.optimizer_control import is_exchange_stepping
+from paceline.utils.log import notice
+from paceline.utils.torch_private import tree_leaves
 
 DDP_FIX = "paceline averages the gradients: remove the wrapper, and use the model that prepare() returned"
 

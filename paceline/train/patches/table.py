@@ -10,11 +10,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from types import ModuleType
 from typing import Any
 
-from paceline.exchange.common.gradient_changes import forget_watched
-from paceline.libraries import TORCH
 from paceline.model import dirty_tracking
-from paceline.parallel.trials import is_auditing
-from paceline.torch_private import check_torch
+from paceline.model.passes.trials import is_auditing
+from paceline.train.exchange.gradient_changes import forget_watched
 from paceline.train.patches import (
     backward_passes,
     clipping,
@@ -25,6 +23,8 @@ from paceline.train.patches import (
     tensor_access,
     torch_save,
 )
+from paceline.utils.libraries import TORCH
+from paceline.utils.torch_private import check_torch
 
 Patch = Callable[[Any, str], AbstractContextManager[object]]
 """Takes a module or class and the name of an attribute. The patch is active within the returned context."""

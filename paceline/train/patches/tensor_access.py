@@ -6,8 +6,8 @@ from typing import Any
 
 from torch import Tensor
 
-from paceline.exchange.common.gradient_changes import on_exposed
 from paceline.model.dirty_tracking import PLAIN_DATA, aliases, on_numpy
+from paceline.train.exchange.gradient_changes import on_exposed
 
 
 def _get_data(tensor: Tensor) -> Any:

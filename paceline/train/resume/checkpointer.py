@@ -19,16 +19,16 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.events.event_log import EventLog
+from paceline.client.connection import Client
+from paceline.client.run_files import RunFolder
 from paceline.errors import DataError, ModelError, SaveError
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
 from paceline.protocol.worker.captures import CaptureSlot
+from paceline.store.checkpoints import checkpoint_folder
+from paceline.store.events.event_log import EventLog
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume.components import Components
 from paceline.train.resume.obstacles import ResumeObstacles
 from paceline.train.resume.replay import Replay

@@ -11,10 +11,10 @@ from typing import Any, Protocol
 import torch
 
 from paceline.errors import ModelError
-from paceline.exchange.interfaces import Exchange
 from paceline.job import Job
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.train import rng_state
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume import object_registry
 from paceline.train.resume.frozen_layers import FrozenLayers
 from paceline.train.resume.hyperparameters import Hyperparameters

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paceline.log import notice
 from paceline.train.resume import object_registry
+from paceline.utils.log import notice
 
 
 class Hyperparameters:

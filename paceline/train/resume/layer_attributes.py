@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from paceline.torch_private import non_persistent_buffers, own_buffers
+from paceline.utils.torch_private import non_persistent_buffers, own_buffers
 
 SCALARS = {NoneType, bool, int, float, str}
 MAX_ITEMS = 16

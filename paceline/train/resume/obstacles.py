@@ -5,10 +5,10 @@ from collections.abc import Collection, Iterator, Sequence
 from torch.optim import Optimizer
 
 from paceline.errors import PacelineError
-from paceline.log import notice
 from paceline.model.describe import is_standard
 from paceline.model.optimizers.restorability import FreshOptimizer
 from paceline.train.resume import script_loops
+from paceline.utils.log import notice
 
 
 class ResumeObstacles:

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
+from paceline.client.connection import Client
 from paceline.errors import SaveError
-from paceline.exchange.client.connection import Client
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
 

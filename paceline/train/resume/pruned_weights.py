@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from torch import Tensor, nn
 from torch.nn.utils.prune import BasePruningMethod
 
-from paceline.log import notice
 from paceline.model.dirty_tracking import BufferWrites
-from paceline.torch_private import forward_pre_hooks, pruned_name
+from paceline.utils.log import notice
+from paceline.utils.torch_private import forward_pre_hooks, pruned_name
 
 PRUNED_ON_ENTRY = (
     "{} changed in this worker's first step, and may differ from the other workers', because prune ranks "

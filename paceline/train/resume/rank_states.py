@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ModelError
-from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import as_bytes, flat
+from paceline.utils.log import notice
 
 State = dict[str, Any]
 

@@ -16,21 +16,21 @@ from typing import Any
 
 import torch
 
-from paceline.artifacts.checkpoints import checkpoint_folder
-from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
+from paceline.client.connection import Client
+from paceline.client.run_files import RunFolder
 from paceline.errors import OptimizerError, PacelineError, ResumeError
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.interfaces import Exchange
-from paceline.log import notice
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
+from paceline.store.checkpoints import checkpoint_folder
+from paceline.store.checkpoints.checkpoint_folder import Checkpoint
 from paceline.train import rng_state
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume import batch_counters, muted_output, rank_states
 from paceline.train.resume.components import ERROR_FEEDBACK, Components, Stateful
 from paceline.train.resume.progress_reports import EPOCH_START, POSITION, ProgressReports
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import notice
 
 REPLAY_FIX = (
     "on resume, restart or late joining, completed epochs yield no batches, but the code after each one runs again: "

@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from paceline.errors import ResumeError
-from paceline.log import ignoring_errors, notice
 from paceline.train.resume import object_registry
 from paceline.train.scheduler_pace import pace
+from paceline.utils.log import ignoring_errors, notice
 
 NOT_DEFINING = {"last_epoch", "_step_count", "_last_lr", "T_cur", "T_i", "base_lrs"}
 """A scheduler's position, and the base rates, which `Hyperparameters` rescales."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from paceline.errors import ResumeError, ScriptError
 from paceline.train.resume.script_frames import LIBRARIES, frames, is_read, module_of, package_of
+from paceline.utils.program_line import STARTING_PACKAGES
 
 STORES = {"STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF"}
 
@@ -135,7 +136,7 @@ class RetryDetector:
 
 
 def _script_frames() -> Iterator[FrameType]:
-    inside = itertools.takewhile(lambda frame: not module_of(frame).startswith("paceline.runtime"), frames())
+    inside = itertools.takewhile(lambda frame: not module_of(frame).startswith(STARTING_PACKAGES), frames())
     return (frame for frame in inside if package_of(module_of(frame)) not in LIBRARIES)
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from paceline.errors import DataError, ScriptError
-from paceline.log import notice
 from paceline.train.resume import batch_counters, script_loops
 from paceline.train.resume.worker_state import WorkerState
+from paceline.utils.log import notice
 
 NO_LOADER: dict[str, Any] = {"epoch": 0, "read": 0, "source": None, "began": {}, "ahead": None}
 """The position of a loop that has no loader from `prepare`."""

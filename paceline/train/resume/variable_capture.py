@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Sampler
 
 from paceline.errors import ResumeError
-from paceline.log import ignoring_errors
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.train.generators import GENERATORS
 from paceline.train.resume import object_registry, sampler_state, script_loops, variable_values
@@ -40,6 +39,7 @@ from paceline.train.resume.variable_values import (
     size_of,
     unwrap,
 )
+from paceline.utils.log import ignoring_errors
 
 MAX_COUNT = 10**9
 """A larger integer is a time or a hash, and no counter."""

@@ -16,10 +16,10 @@ from torch.optim import Optimizer
 
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.model.tensor_bytes import as_bytes, flat
-from paceline.torch_private import version_of, version_or_zero
 from paceline.train.generators import GENERATORS
 from paceline.train.resume.library_objects import SIMPLE
 from paceline.train.resume.script_frames import is_read, package_of
+from paceline.utils.torch_private import version_of, version_or_zero
 
 LISTS = {list, tuple, set, deque}
 DICTS = {dict, OrderedDict, Counter}

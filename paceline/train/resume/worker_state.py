@@ -14,13 +14,12 @@ from typing import Any
 
 import torch
 
-from paceline.artifacts.checkpoints.checkpoint_folder import Checkpoint
-from paceline.artifacts.events.event_log import EventLog
-from paceline.exchange.client.connection import Client
-from paceline.exchange.client.run_files import RunFolder
-from paceline.exchange.interfaces import Exchange
+from paceline.client.connection import Client
+from paceline.client.run_files import RunFolder
 from paceline.job import Job
-from paceline.torch_private import mark_stepped
+from paceline.store.checkpoints.checkpoint_folder import Checkpoint
+from paceline.store.events.event_log import EventLog
+from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume import batch_counters, object_registry
 from paceline.train.resume.checkpointer import Checkpointer
 from paceline.train.resume.components import Components, Stateful
@@ -28,6 +27,7 @@ from paceline.train.resume.epoch_scores import EpochScores
 from paceline.train.resume.progress_reports import ProgressReports
 from paceline.train.resume.replay import Replay
 from paceline.train.scheduler_pace import pace
+from paceline.utils.torch_private import mark_stepped
 
 
 class WorkerState:

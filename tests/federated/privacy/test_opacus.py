@@ -25,8 +25,8 @@ from paceline.federated import Limits, Settings, simulate
 from paceline.federated.messages import Failure, Train
 from paceline.federated.privacy import epsilon
 from paceline.federated.site import Site
-from paceline.log import notice
-from paceline.runtime.launch.threads import launch_threads
+from paceline.run.launcher.threads import launch_threads
+from paceline.utils.log import notice
 
 pytestmark = pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
 either_order = pytest.mark.parametrize("prepare_first", [False, True])

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, modeling_utils
 
 from paceline.integrations.pretrained import load_large_models_on_host
-from paceline.parallel.waiting_blocks import expecting_split
+from paceline.model.waiting_blocks import expecting_split
 
 
 def places(name, **options):

@@ -1,1 +1,0 @@
-"""The run folder: checkpoints, event logs, reports and exported weights."""

@@ -1,0 +1,61 @@
+"""Set up a Python process of a checked command. `sitecustomize.py` calls this, so it must not import PyTorch."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from paceline.check.command.sandbox import NATIVE_WRITERS, Sandbox
+from paceline.launching.program.channel import Channel
+
+if TYPE_CHECKING:
+    from paceline.check.command.recorder import Recorder
+
+SANDBOX = "sandbox"
+"""The sandboxes' folder within the plan's."""
+
+TRACKERS_OFF = {
+    "WANDB_MODE": "disabled",
+    "COMET_MODE": "offline",
+    "COMET_START_ONLINE": "0",
+    "NEPTUNE_MODE": "debug",
+    "CLEARML_OFFLINE_MODE": "1",
+    "SWANLAB_MODE": "disabled",
+}
+"""For a program that starts a tracker itself."""
+
+recorder: Recorder | None = None
+"""It exists once the process has imported PyTorch."""
+
+
+def start(after_import: Callable[[str, Callable[[Any], object]], None]) -> bool:
+    """Protect the user's files, and arrange for recording. Return whether this run trains without paceline."""
+    channel = Channel.of_this_process()
+    assert channel is not None
+    plan = channel.assignment.check
+    assert plan is not None
+    stages = channel.assignment.options.get("stage_folder", "")
+    own_folders = [str(channel.folder.parent), plan.folder, plan.run_folder, stages]
+    sandbox = Sandbox(os.path.join(plan.folder, SANDBOX), own_folders)
+    sandbox.install()
+    for module in NATIVE_WRITERS:
+        after_import(module, functools.partial(_patch_library, sandbox, module))
+    os.environ.update(TRACKERS_OFF, MLFLOW_TRACKING_URI=f"sqlite:///{plan.folder}/mlflow.db")
+    after_import("torch", lambda _: _start_recorder(channel))
+    return plan.role != "shared"
+
+
+def _patch_library(sandbox: Sandbox, name: str, _module: object) -> None:
+    sandbox.patch_library(name)
+
+
+def _start_recorder(channel: Channel) -> None:
+    from paceline.check.command.plain_recorder import PlainRecorder
+    from paceline.check.command.shared_recorder import SharedRecorder
+
+    global recorder
+    plan = channel.assignment.check
+    assert plan is not None
+    recorder = SharedRecorder(channel, plan) if plan.role == "shared" else PlainRecorder(channel, plan)

@@ -1,1 +1,0 @@
-"""Communication between processes: transport, collective algorithms and network emulation."""

@@ -1,5 +1,0 @@
-"""Emulate limited bandwidth and latency on one host, for the `network` setting."""
-
-from paceline.comm.emulation.link_spec import NetworkSpec
-
-__all__ = ["NetworkSpec"]

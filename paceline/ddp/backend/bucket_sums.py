@@ -1,0 +1,118 @@
+"""Average one of DDP's buckets over a process group, either exactly or with the all-reduce's `CompressedSum`."""
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from paceline.codecs import Codec
+from paceline.codecs.residuals import Residuals
+from paceline.model.replica.device_queue import DeviceQueue
+from paceline.sums.compressed_sum import CompressedSum, Term
+
+
+class Collectives:
+    """A `PeerGroup` over the public collectives of a script's process group.
+
+    Several of them can share a process group, and `finish` waits only for the operations of its own instance. The
+    errors of torch.distributed reach the script unchanged.
+
+    Args:
+        process_group: The ranks.
+        device: The device of the tensors.
+        blocks_host: Whether `finish` makes the host wait, as a timer needs. NCCL itself only makes a stream wait.
+    """
+
+    def __init__(self, process_group: dist.ProcessGroup, device: torch.device, blocks_host: bool = False) -> None:
+        self.rank = process_group.rank()
+        self.size = process_group.size()
+        self.device = device
+        self._process_group = process_group
+        self._queue = DeviceQueue([device]) if blocks_host and device.type != "cpu" else None
+        self._works: list[dist.Work] = []
+
+    def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
+        return torch.empty(numel, dtype=dtype, device=self.device)
+
+    def begin(self, values: Tensor) -> None:
+        self._works.append(dist.all_reduce(values, group=self._process_group, async_op=True))
+
+    def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
+        # The splits count bytes. No rank sends to itself.
+        splits = [0 if rank == self.rank else sent.shape[1] for rank in range(self.size)]
+        flat = sent.contiguous().view(-1)
+        work = dist.all_to_all_single(received.view(-1), flat, splits, splits, group=self._process_group, async_op=True)
+        assert work is not None
+        self._works.append(work)
+
+    def finish(self) -> None:
+        while self._works:
+            self._works.pop(0).wait()
+        if self._queue is not None:
+            self._queue.drain()
+
+    def broadcast(self, values: Tensor, source: int) -> None:
+        dist.broadcast(values, group=self._process_group, group_src=source)
+
+    def receiving_s(self) -> float | None:
+        return None
+
+    def abort(self) -> None:
+        """Do nothing, because the process group belongs to the script."""
+
+    def close(self) -> None:
+        """Do nothing, because the process group belongs to the script."""
+
+
+class BucketSum:
+    """The average of one bucket, which overwrites it. All ranks make the same calls.
+
+    Call `send_exact` or `send_compressed`, then `reduce`, and then `finish`. Only `finish` starts no collective.
+
+    Attributes:
+        buffer: The bucket's gradients.
+        future: What DDP waits for. `finish` completes it.
+    """
+
+    def __init__(self, process_group: dist.ProcessGroup, buffer: Tensor) -> None:
+        self.buffer = buffer
+        # A future that knows its GPU makes DDP's stream wait for the stream that has decoded the bucket.
+        self.future = torch.futures.Future[Tensor](devices=[buffer.device] if buffer.is_cuda else None)
+        self._group = Collectives(process_group, buffer.device)
+        self._shares = [1 / self._group.size] * self._group.size
+        self._compressed: CompressedSum | None = None
+
+    def send_exact(self) -> None:
+        """Start the all-reduce that DDP would. Dividing first keeps a float16 sum from overflowing."""
+        self._group.begin(self.buffer.mul_(self._shares[0]))
+
+    def send_compressed(
+        self, codec: Codec, residuals: Residuals, terms: Sequence[Term], exact: Sequence[Tensor]
+    ) -> None:
+        """Start to exchange the bucket, which consists of the `terms` to compress and the `exact` gradients."""
+        self._compressed = CompressedSum(self._group, codec, residuals)
+        self._compressed.send_exact(exact, self._shares[0])
+        self._compressed.send(terms)
+
+    def reduce(self) -> None:
+        """Wait for the other ranks' terms, and add them. More than two ranks then start to gather their slices."""
+        self._group.finish()
+        if self._compressed is not None:
+            self._compressed.begin_average(self._shares)
+
+    def finish(self, factor: Tensor | None) -> None:
+        """Wait for the rest of the average, multiply it by the scalar `factor` if there is one, and give it to DDP."""
+        self._group.finish()
+        if self._compressed is not None:
+            self._compressed.end_average(self._shares)
+        if factor is not None:
+            self.buffer.mul_(factor.to(self.buffer.device))
+        self.future.set_result(self.buffer)
+
+    def is_finite(self) -> Tensor:
+        """Return whether the average has no NaN or infinity, as a scalar on its device."""
+        values = self.buffer.coalesce().values() if self.buffer.is_sparse else self.buffer
+        if values.is_complex() or not values.numel():
+            return values.isfinite().all()
+        return torch.stack(values.aminmax()).isfinite().all()  # This allocates no mask of the bucket's size.

@@ -1,0 +1,232 @@
+"""Compress the gradients of a DistributedDataParallel model with a communication hook, on any process group.
+
+Each bucket starts to travel when DDP hands it over. The hook's call for the last bucket then completes all of them,
+just before DDP would wait for them anyway. Every collective thus starts in a call of the hook, and never in a
+callback, so all ranks start them in the same order.
+"""
+
+import logging
+import weakref
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from paceline.codecs import REGISTRY, parse, sums
+from paceline.codecs.residuals import Residuals
+from paceline.config import values
+from paceline.config.combinations import AUTOMATIC_CODECS
+from paceline.costs.codecs import AUTO_CODECS
+from paceline.ddp.backend.bucket_codec_choice import BucketCodecChoice
+from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
+from paceline.ddp.backend.step_watcher import StepWatcher
+from paceline.errors import JobError, ModelError
+from paceline.sums.compressed_sum import Term
+from paceline.utils.torch_private import is_in_backward, unlist_communication_hook
+
+CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'
+
+
+def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> None:
+    """Make a DDP model compress its gradients before it averages them.
+
+    Call it on every rank with the same codec, before the first backward pass. All ranks get bitwise the same average,
+    and each adds the rounding error of an applied step to its next gradient. Short vectors such as biases, sparse
+    gradients and complex gradients stay exact. So do all gradients of a single rank. A pickled or copied model is a
+    plain DDP model again, unless `paceline run --ddp --codec` compresses all of them.
+
+    Args:
+        model: The model. Its process group may have any backend with `all_reduce` and `all_to_all_single`.
+        codec: "auto" or "adaptive" begins exact, times the steps, and takes the most bits that hide the link. "16bit",
+            "8bit", "4bit", "2bit" and "1bit" fix the bits. "none" leaves the model unchanged.
+
+    Raises:
+        JobError: The codec is unknown, or cannot compress a sum.
+        ModelError: The model is no DistributedDataParallel, already has a communication hook, or has a setting with
+            which DDP does not give every bucket to the hook.
+    """
+    if not isinstance(model, DistributedDataParallel):
+        raise ModelError(
+            f"compress_gradients got a {type(model).__name__}, which is not a DistributedDataParallel",
+            "pass the result of DistributedDataParallel(model), before torch.compile wraps it",
+        )
+    codec = _canonical_codec(codec)
+    if codec == "none":
+        return
+    _check_settings(model)
+    hook = GradientHook(model, codec)
+    try:
+        model.register_comm_hook(hook, GradientHook.on_bucket)
+    except RuntimeError as error:
+        raise ModelError(
+            f"this DistributedDataParallel({type(model.module).__name__}) already has a communication hook",
+            "DDP takes only one, so remove the other register_comm_hook or compress_gradients call",
+        ) from error
+    # DDP would pickle the hook with its process group, although a copy of the model never calls it.
+    unlist_communication_hook(model)
+
+
+def _canonical_codec(codec: str) -> str:
+    """Return the name that `parse` knows, for any spelling of a job's `codec`. Raises JobError."""
+    if not isinstance(codec, str):
+        raise JobError(f"codec = {codec!r} is not a string", CODEC_FIX)
+    name = values.short_form(codec, REGISTRY, values.SYNONYMS["codec"])
+    if name != "none" and not sums.can_sum(parse(name)):
+        raise JobError(f'codec = "{codec}" cannot compress a sum of gradients', CODEC_FIX)
+    return name
+
+
+def _check_settings(model: DistributedDataParallel) -> None:
+    """Raise ModelError unless DDP will call the hook for each of its buckets."""
+    if getattr(model, "skip_all_reduce_unused_params", False):
+        raise ModelError(
+            "compress_gradients needs every bucket, and skip_all_reduce_unused_params=True leaves some out",
+            "remove that argument of DistributedDataParallel",
+        )
+    if getattr(model, "_use_python_reducer", False):
+        raise ModelError(
+            'compress_gradients needs DDP\'s buckets, and optimize_ddp = "python_reducer" has none',
+            "leave torch._dynamo.config.optimize_ddp at its default",
+        )
+
+
+class GradientHook:
+    """The state of one model's communication hook.
+
+    Parameters are known by their `id`, which stays the same when DDP rebuilds its buckets.
+
+    Args:
+        model: The model.
+        codec: The canonical name of a codec, or of an automatic choice.
+    """
+
+    def __init__(self, model: DistributedDataParallel, codec: str) -> None:
+        # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
+        self._model = weakref.proxy(model)
+        self._process_group = model.process_group
+        self._residuals = Residuals()
+        self._watcher = StepWatcher(self._residuals)
+        weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
+        self._in_flight: list[BucketSum] = []
+        self._seen: set[int] = set()
+        """The parameters that have been in a bucket. It is kept only for a static graph."""
+
+        gradients = _dense_parameters(model)
+        self._sent_bytes: dict[str, int] = {name: sums.sent_bytes(name, gradients) for name in AUTO_CODECS}
+        self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
+        self._choice: BucketCodecChoice | None = None
+        is_alone = self._process_group.size() == 1
+        if codec in AUTOMATIC_CODECS and not is_alone:
+            self._choice = BucketCodecChoice(self._timing_group, self._sent_bytes, logging.getLogger(__name__))
+        self._use("none" if codec in AUTOMATIC_CODECS or is_alone else codec)
+
+    def _use(self, codec: str) -> None:
+        self._codec_name = codec
+        self._codec = parse(codec)
+        self._applies: dict[int, bool] = {}
+        """By parameter, whether the codec compresses its gradient."""
+        if codec == "none":
+            self._residuals.clear()  # They would be stale by the next compressed step.
+
+    def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        """Start to average a bucket. After the last one of a backward pass, complete all of them."""
+        parameters = bucket.parameters()
+        if self._is_first_static_pass(parameters):
+            # DDP then hands over all buckets after the backward pass, and does not mark the last one.
+            sent = self._send(bucket.buffer(), parameters)
+            self._complete([sent])
+            return sent.future
+
+        if bucket.index() == 0:
+            self._in_flight = []  # A backward pass that raised may have left some.
+            if self._choice is not None:
+                self._choice.timer.on_first_bucket()
+                self._choice.begin_gather()  # The previous step's times travel during this backward pass.
+        sent = self._send(bucket.buffer(), parameters)
+        self._in_flight.append(sent)
+
+        if bucket.is_last():
+            if self._choice is not None:
+                self._choice.timer.on_last_bucket()
+                self._choice.set_buckets([each.buffer.nbytes for each in self._in_flight if not each.buffer.is_sparse])
+            self._complete(self._in_flight)
+            self._in_flight = []
+            if self._choice is not None:
+                self._choose_codec(self._choice)
+        return sent.future
+
+    def _is_first_static_pass(self, parameters: Sequence[Tensor]) -> bool:
+        if not self._model.static_graph or id(parameters[0]) in self._seen:
+            return False
+        self._seen.update(map(id, parameters))
+        return True
+
+    @torch.no_grad()
+    def _send(self, buffer: Tensor, parameters: Sequence[Tensor]) -> BucketSum:
+        sent = BucketSum(self._process_group, buffer)
+        if self._codec_name == "none" or buffer.is_sparse or not any(map(self._compresses, parameters)):
+            sent.send_exact()
+            return sent
+        terms = []
+        exact = []
+        gradients = buffer.split([each.numel() for each in parameters])
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            if self._compresses(parameter):
+                self._watcher.watch(parameter)
+                # DDP discards the average of a parameter that no rank has used, so its residual must wait.
+                terms.append(Term(id(parameter), gradient, is_present=parameter.grad is not None))
+            else:
+                exact.append(gradient)
+        sent.send_compressed(self._codec, self._residuals, terms, exact)
+        return sent
+
+    def _compresses(self, parameter: Tensor) -> bool:
+        key = id(parameter)
+        if key not in self._applies:
+            self._applies[key] = sums.compresses(self._codec, parameter)
+        return self._applies[key]
+
+    @torch.no_grad()
+    def _complete(self, buckets: Sequence[BucketSum]) -> None:
+        # The early buckets are decoded while the last one still travels.
+        for bucket in buckets:
+            bucket.reduce()
+        factor = self._join_factor()
+        for bucket in buckets:
+            bucket.finish(factor)
+        if self._codec_name == "none":
+            return
+        self._watcher.after_average()
+        # After an overflow, a program lowers its loss scale by a factor that the hook cannot see.
+        are_finite = [bucket.is_finite().to(buckets[0].buffer.device) for bucket in buckets]
+        self._residuals.clear_unless(torch.stack(are_finite).all())
+
+    def _join_factor(self) -> Tensor | None:
+        """Return the factor that turns an average over all ranks into one over those that still train, if DDP's `join`
+        asks for that. DDP does not tell a hook their number, so this is collective."""
+        if getattr(self._model, "_divide_by_initial_world_size", True):
+            return None
+        # A rank that has run out of batches calls the hook outside of a backward pass.
+        training = torch.full((1,), float(is_in_backward()), dtype=torch.float32, device=self._model.device)
+        dist.all_reduce(training, group=self._process_group)
+        return self._process_group.size() / training[0]
+
+    def _choose_codec(self, choice: BucketCodecChoice) -> None:
+        self._timing_group.finish()
+        choice.after_sum(choice.timer.read(self._sent_bytes[self._codec_name], was_early=True))
+        choice.timer.restart()
+        if choice.codec != self._codec_name:
+            self._use(choice.codec)
+
+
+def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters whose gradients DDP averages as dense tensors."""
+    embeddings = [each for each in model.module.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)]
+    sparse = {id(each.weight) for each in embeddings if each.sparse}
+    return [
+        parameter
+        for name, parameter in model.module.named_parameters()
+        if parameter.requires_grad and name not in model.parameters_to_ignore and id(parameter) not in sparse
+    ]

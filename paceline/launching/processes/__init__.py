@@ -1,0 +1,1 @@
+"""Start, watch and end child processes. Start with `supervisor.py`."""

@@ -1,0 +1,274 @@
+"""Serve one host for the life of the run: carry its connections, dial it again, and restart its join."""
+
+import contextlib
+import functools
+import logging
+import math
+import os
+import re
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from paceline.config.hosts import SshHost
+from paceline.errors import AddressError, Interrupted, PacelineError, StopRequested, Suspended, WorkerLost
+from paceline.launching.project.rules import printable
+from paceline.launching.ssh import failures, questions
+from paceline.launching.ssh.environment import SharedEnvironment
+from paceline.launching.ssh.login import LOGIN_S, Login
+from paceline.launching.ssh.messages import Attach, End, Join, JoinState, Output
+from paceline.launching.ssh.tunnel import Dropped, Tunnel
+from paceline.monitor.live.terminal_output import Screen
+from paceline.protocol.lifecycle.joined_devices import MAX_RESTARTS, RESTART_WINDOW_S
+from paceline.utils.log import PREFIX
+
+logger = logging.getLogger(__name__)
+
+FIRST_DELAY_S = 0.5
+MAX_DELAY_S = 10.0
+
+REFUSED_DELAY_S = 120.0
+"""The longest pause between logins that the host itself rejects. Frequent ones would get this address banned."""
+
+RESTART_S = 3.0
+"""The pause before a join starts again. It doubles each time. Meanwhile, the run may turn out to have ended."""
+
+END_S = 6.0
+"""How long the agent may take to end its join."""
+
+SHOWN_LINES = 30
+FRAME = re.compile(r'File ".*", line \d+')
+
+SHOWN_DIAGNOSTICS = tuple(PREFIX + text for text in ("this machine has", "fetching the project", "kept ", "received "))
+"""A join's other diagnostics repeat what the first machine shows."""
+
+ORDERLY_CODES = (Suspended.exit_code, Interrupted.exit_code, StopRequested.exit_code)
+
+
+class HostDriver:
+    """Works in a thread of its own. Call `start`, and finally `finish` and `wait`.
+
+    Args:
+        log_in: Returns a new login that is ready, or raises PacelineError. It gives up once its argument is set.
+        connect: Opens a connection to the run.
+        log: The file for the host's output.
+
+    Attributes:
+        is_wanted: Whether the run still takes machines. The launcher keeps it up to date.
+        has_trained: Whether training has begun. The launcher sets it too.
+        error: Why the host's first start has failed, which ends the run.
+    """
+
+    def __init__(
+        self,
+        host: SshHost,
+        attach: Attach,
+        environment: SharedEnvironment,
+        log_in: Callable[[threading.Event], Login],
+        connect: Callable[[], socket.socket],
+        log: Path,
+    ) -> None:
+        self.is_wanted = True
+        self.has_trained = False
+        self.error: PacelineError | None = None
+        self._host = host
+        self._attach = attach
+        self._environment = environment
+        self._log_in = log_in
+        self._connect = connect
+        self._log = log
+        self._output_bytes = 0
+        self._screen = Screen()
+        self._lines = deque[str](maxlen=SHOWN_LINES)
+        self._state = JoinState()
+        self._has_joined = False
+        self._has_answered = False
+        self._has_asked = False
+        self._is_lost = False
+        self._failure: PacelineError | None = None
+        """How the join has ended, until the user has been told."""
+        self._join_at_s = math.inf
+        self._restarted_s: list[float] = []
+        self._has_given_up = False
+        self._is_finishing = threading.Event()
+        self._end_at_s = math.inf
+
+    def start(self, login: Login) -> None:
+        """Take over the first login."""
+        self._thread = threading.Thread(target=self._run, args=(login,), name="paceline-ssh", daemon=True)
+        self._thread.start()
+
+    def finish(self, grace_s: float) -> None:
+        """End the host's processes. A program that has joined gets `grace_s` to end by itself."""
+        self._end_at_s = time.monotonic() + grace_s
+        self._is_finishing.set()
+
+    def wait(self) -> None:
+        self._thread.join(max(0.0, self._end_at_s - time.monotonic()) + 2 * END_S)
+
+    def advice(self) -> str:
+        """Return the fix for this host's failure if it may lack a variable, and otherwise ""."""
+        return self._environment.advice("\n".join(list(self._lines)))
+
+    # Sessions ---------------------------------------------------------------------------------------------------------
+
+    def _run(self, first: Login) -> None:
+        login: Login | None = first
+        while login is not None:
+            with contextlib.closing(login):
+                try:
+                    self._serve(login)
+                    return
+                except Dropped as dropped:
+                    self._write_log(f"{login.printed}\n{PREFIX}the ssh session has ended: {dropped}\n".encode())
+                    if self._is_finishing.is_set():
+                        return
+                    if not self._has_answered:
+                        self.error = login.error()
+                        return
+                    self._on_dropped(dropped)
+            login = self._redial()
+
+    def _serve(self, login: Login) -> None:
+        """Use one session until the host has nothing more to do. Raises Dropped."""
+        attach = msgspec.structs.replace(self._attach, output_bytes=self._output_bytes)
+        login.send(msgspec.json.encode(attach) + b"\n")
+        descriptor = login.sock.fileno()
+        # A new agent first tries the direct link, and may have to wait for an earlier one to end.
+        connect_question = functools.partial(questions.connect, self._environment)
+        tunnel = Tunnel(os.dup(descriptor), os.dup(descriptor), LOGIN_S, self._connect, connect_question)
+        with contextlib.closing(tunnel):
+            while not self._is_done:
+                for message in tunnel.poll():
+                    tunnel.silence_s = attach.silence_s
+                    if isinstance(message, Output):
+                        self._on_output(message)
+                    elif isinstance(message, JoinState):
+                        self._on_state(message)
+                if self.is_wanted and not self._is_finishing.is_set() and time.monotonic() >= self._join_at_s:
+                    self._join(tunnel)
+            if self._state.is_running:  # A program that has failed may be slow to exit.
+                self._show_traceback()
+            tunnel.send(End())
+            deadline_s = time.monotonic() + END_S
+            with contextlib.suppress(Dropped):  # The agent closes the session by exiting.
+                while time.monotonic() < deadline_s:
+                    tunnel.poll()
+
+    @property
+    def _is_done(self) -> bool:
+        if self._has_given_up:
+            return True
+        is_busy = self._state.is_running and self._state.has_joined and time.monotonic() < self._end_at_s
+        return self._is_finishing.is_set() and not is_busy
+
+    def _on_dropped(self, dropped: Dropped) -> None:
+        if not self._is_lost:
+            logger.warning("the ssh connection to %s has dropped (%s); dialling again", self._host.text, dropped)
+        self._is_lost = True
+
+    def _redial(self) -> Login | None:
+        """Dial until the host answers. Return None once the run has ended."""
+        delay_s = FIRST_DELAY_S
+        explained = set()
+        while not self._is_finishing.wait(delay_s):
+            try:
+                return self._log_in(self._is_finishing)
+            except (PacelineError, OSError) as error:
+                if type(error) not in explained and not self._is_finishing.is_set():
+                    explained.add(type(error))
+                    logger.warning("%s. The run keeps trying in the background", error)
+                delay_s = min(2 * delay_s, MAX_DELAY_S if isinstance(error, AddressError) else REFUSED_DELAY_S)
+        return None
+
+    # The join ---------------------------------------------------------------------------------------------------------
+
+    def _on_state(self, state: JoinState) -> None:
+        if self._is_lost:
+            logger.info("reconnected to %s", self._host.text)
+        self._is_lost = False
+        self._has_answered = True
+        self._has_joined = self._has_joined or state.has_joined
+        earlier = self._state
+        self._state = state
+        if not state.starts and self._has_asked and not earlier.has_joined:
+            what = f"on {self._host.text}: paceline has ended before its program had joined"
+            self._restart_after(WorkerLost(what, f"see {self._log}"))
+        elif not state.starts:  # The agent is new, perhaps because the host has rebooted.
+            self._join_at_s = -math.inf
+        elif state.exit_code is None:
+            self._join_at_s = math.inf
+        elif state.exit_code and state != earlier:
+            self._on_failure(state.exit_code)
+        elif state.exit_code:  # The last session may have lost the request to start again.
+            self._join_at_s = min(self._join_at_s, time.monotonic() + RESTART_S)
+
+    def _on_failure(self, exit_code: int) -> None:
+        self._lines.extend(self._screen.end())
+        error = failures.join_error(self._host, exit_code, self._lines, self._log)
+        has_left = exit_code < 0 or exit_code in ORDERLY_CODES
+        if not has_left:
+            self._show_traceback()
+        if not has_left and self.has_trained and self.is_wanted and (advice := self.advice()):
+            logger.warning("%s has failed; %s", self._host.text, advice)
+        if self.has_trained or (self._has_joined and has_left):
+            self._restart_after(error)
+        else:
+            self._give_up(error)
+
+    def _give_up(self, error: PacelineError) -> None:
+        """Leave the host out. Before training has begun, that ends the run."""
+        self._has_given_up = True
+        if self.has_trained:
+            logger.warning("%s. That host keeps failing, so it is not started again", error)
+        else:
+            self.error = error
+
+    def _restart_after(self, error: PacelineError) -> None:
+        now_s = time.monotonic()
+        self._restarted_s = [each for each in self._restarted_s if now_s - each < RESTART_WINDOW_S]
+        self._failure = error
+        self._join_at_s = now_s + RESTART_S * 2 ** len(self._restarted_s)
+
+    def _join(self, tunnel: Tunnel) -> None:
+        self._join_at_s = math.inf
+        failure = self._failure
+        self._failure = None
+        if failure is not None and len(self._restarted_s) >= MAX_RESTARTS:
+            self._give_up(failure)
+            return
+        if failure is not None:
+            self._restarted_s.append(time.monotonic())
+            logger.warning("%s; starting it again (%d of %d)", failure.what, len(self._restarted_s), MAX_RESTARTS)
+        self._lines.clear()
+        self._has_asked = True
+        tunnel.send(Join())
+
+    # Output -----------------------------------------------------------------------------------------------------------
+
+    def _on_output(self, output: Output) -> None:
+        self._output_bytes = output.position + len(output.data)
+        self._write_log(output.data)
+        for line in self._screen.feed(output.data):
+            self._lines.append(line)
+            if line.startswith(SHOWN_DIAGNOSTICS):
+                logger.info("%s: %s", self._host.text, printable(line.removeprefix(PREFIX)))
+
+    def _show_traceback(self) -> None:
+        """Show the end of the program's own output, if it has a traceback or the join's error refers to it."""
+        lines = [line for line in self._lines if line.strip() and not line.startswith((PREFIX, "error: ", "  fix: "))]
+        has_traceback = any(FRAME.search(line) for line in lines)
+        is_referred_to = any(line.startswith("  fix: ") and "output" in line for line in self._lines)
+        if lines and (has_traceback or is_referred_to):
+            logger.warning("the last output of %s follows", self._host.text)
+            for line in lines:  # Each line names its host, because other hosts' lines may come in between.
+                logger.warning("%s: %s", self._host.text, printable(line))
+
+    def _write_log(self, data: bytes) -> None:
+        with contextlib.suppress(OSError), self._log.open("ab") as file:  # A full disk must not cut the host off.
+            file.write(data)

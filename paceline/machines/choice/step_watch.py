@@ -1,0 +1,218 @@
+"""Watch the steps of the chosen way, ask for a review when they change for long, and correct the profile by them."""
+
+import math
+from collections.abc import Iterable, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from paceline.machines.choice import prediction
+from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.ways import Prediction, Profile, Way
+
+WARM_UP_STEPS, FIRST_STEPS = 2, 3
+"""After a change of the way, the first steps allocate memory and are ignored. The next ones are reviewed."""
+
+LONG_STEP_S = 5.0
+"""A first step of this length corrects the shares. It allocates memory, which misleads too much to move blocks."""
+
+WINDOW_STEPS, WINDOW_S, MAX_WINDOW_S = 5, 10.0, 160.0
+"""Later steps are compared in windows of this length. It doubles after each review that changes nothing."""
+
+CHANGE = 1.25
+"""The factor by which a step, or a machine's time in the model, must change to cause a review."""
+
+SAME_SIZE = 1.15
+"""Batches whose sizes differ by less than this factor count as the same work."""
+
+MIN_SWITCH_GAIN, MIN_BALANCE_GAIN = 0.08, 0.04
+"""Another way on several machines must save this share of a step. Another balance is predicted better."""
+
+
+class StepTimes(NamedTuple):
+    """One machine's view of a step. `model_s`, `waited_s` and `overhead_s` are disjoint parts of `step_s`.
+
+    Attributes:
+        sums: The sums of the gradients.
+        early_reads: The passes whose output the script has waited for.
+        loss_s: The part of `script_s` between the start of a forward pass and the end of its backward pass.
+        size: That of all the step's batches, as `size_of` gives it.
+        undisturbed_s: The time of the passes that this machine has computed as one process would.
+        undisturbed_size: The size of those passes.
+        sharing_s: The part of `model_s` that one process would not need.
+        repeating_s: The part of `model_s` in which it has repeated other machines' passes for their side effects.
+    """
+
+    step_s: float
+    model_s: float
+    waited_s: float
+    passes: float
+    fetched_bytes: float
+    sums: float = 0.0
+    early_reads: float = 0.0
+    overhead_s: float = 0.0
+    loss_s: float = 0.0
+    size: float = 0.0
+    undisturbed_s: float = 0.0
+    undisturbed_size: float = 0.0
+    sharing_s: float = 0.0
+    repeating_s: float = 0.0
+
+    @property
+    def script_s(self) -> float:
+        """The rest of the step, such as loading the data and the optimizer's step. Every machine repeats it."""
+        return max(0.0, self.step_s - self.model_s - self.waited_s - self.overhead_s)
+
+    @property
+    def all_passes_s(self) -> float:
+        """What this machine would need for all passes, judging by its undisturbed ones. It is 0 without any."""
+        return self.undisturbed_s * self.size / self.undisturbed_size if self.undisturbed_size else 0.0
+
+
+def medians(steps: Iterable[Sequence[StepTimes]]) -> list[StepTimes]:
+    """Return each rank's median times."""
+    return [StepTimes(*map(median, zip(*own, strict=True))) for own in zip(*steps, strict=True)]
+
+
+class StepWatch:
+    """All ranks give it the same times, so they start a review together."""
+
+    def __init__(self) -> None:
+        self.trained_s = 0.0
+        self.restart()
+
+    def restart(self) -> None:
+        """Begin with another way."""
+        self._to_skip = WARM_UP_STEPS
+        self._window_s = WINDOW_S
+        self._spent_s = 0.0
+        self._window: list[Sequence[StepTimes]] = []
+        self._reference: list[StepTimes] | None = None
+        self._insists = self.has_changed = False
+        """Whether the latest review has another cause than that the way is new."""
+
+    def drop_window(self) -> None:
+        """Forget the steps since the last review, because the gradient sum has another codec now."""
+        self._window = []
+        self._spent_s = 0.0
+        self._to_skip = max(self._to_skip, 1)
+
+    def insist(self) -> None:
+        """Review the next window even if it shows no change."""
+        self._insists = True
+
+    def add(self, by_rank: Sequence[StepTimes]) -> list[StepTimes] | None:
+        """Record a step. Return each rank's median times if a review is due."""
+        if self._to_skip:
+            self._to_skip -= 1
+            return None
+        self._window.append(by_rank)
+        self._spent_s = self._spent_s + by_rank[0].step_s
+        self.trained_s = self.trained_s + by_rank[0].step_s
+        steps, seconds = (FIRST_STEPS, 0.0) if self._reference is None else (WINDOW_STEPS, self._window_s)
+        if len(self._window) < steps or self._spent_s < seconds:
+            return None
+        observed = medians(self._window)
+        self._window = []
+        self._spent_s = 0.0
+        if self._reference is not None:
+            if not self._insists and not _has_changed(self._reference, observed):
+                return None
+            self.has_changed = True
+            self._window_s = min(2 * self._window_s, MAX_WINDOW_S)
+        self._reference = observed
+        self._insists = False
+        return observed
+
+
+def can_correct_balance(first_step_s: float, predicted_s: float) -> bool:
+    """Return whether the first step is long, and yet near its prediction. A far longer one may have compiled code."""
+    return max(LONG_STEP_S, predicted_s / 2) <= first_step_s <= 2 * predicted_s
+
+
+def is_alike(way: Way, other: Way) -> bool:
+    """Return whether two ways differ only in how much each machine computes."""
+    return replace(other, cuts=way.cuts, shares=way.shares) == way
+
+
+def _has_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
+    pairs = [(before[0].step_s, now[0].step_s), *((a.model_s, b.model_s) for a, b in zip(before, now, strict=True))]
+    return any(max(pair) > CHANGE * min(pair) and max(pair) - min(pair) > 0.1 * now[0].step_s for pair in pairs)
+
+
+def recounted(profile: Profile, observed: Sequence[StepTimes]) -> Profile:
+    """Return the profile with the passes, sums and reads that the script was observed to make."""
+    times = observed[0]
+    passes = observed[0].passes or 1.0
+    is_serial = profile.is_serial or (passes > 2 and sum(each.early_reads for each in observed) > 0.75 * passes)
+    per_sum = max(1.0, passes / (times.sums or passes / profile.passes_per_sum))
+    return replace(
+        profile, passes=passes, passes_per_sum=per_sum, is_serial=is_serial, fetched_bytes=times.fetched_bytes
+    )
+
+
+def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Profile:
+    """Return the profile under which each machine would need the times that it was observed to need."""
+    profile = recounted(profile, observed)
+    # Only passes in turn show this, so the figure stays while another way runs.
+    others_s = sum(max(0.0, each.all_passes_s - each.undisturbed_s) for each in observed if each.repeating_s)
+    if others_s:
+        profile.repeated_share = min(1.0, sum(each.repeating_s for each in observed) / others_s)
+    machines = list(profile.machines)
+    busy_s = prediction.predict(profile, way).busy_s
+    optimizer_shares = dict(zip(way.ranks, prediction.trained_shares(profile, way), strict=True))
+    own_rows = KINDS[way.kind].own_rows(profile, way)
+    for rank, expected_s, rows in zip(way.ranks, busy_s, own_rows, strict=True):
+        machine = machines[rank]
+        times = observed[rank]
+        if times.all_passes_s and not profile.side_calls and not way.recomputes:
+            machines[rank] = machine.scaled(times.all_passes_s / profile.passes / machine.pass_s(profile.rows))
+        elif (
+            profile.is_outline
+            and rows < profile.rows
+            and not profile.division.whole_share
+            and (whole_s := whole_pass_s(profile, rank, observed))
+        ):
+            # Some rows may take as long as all, so their time must not scale that of the whole batch.
+            machines[rank] = replace(
+                machine, passes_s=[(rows, times.model_s / profile.passes), (profile.rows, whole_s)]
+            )
+        elif expected_s and times.model_s:
+            machines[rank] = machine.scaled(times.model_s / expected_s)
+    for rank, times in enumerate(observed):
+        rest_s = max(0.0, times.script_s - prediction.side_busy_s(profile, way, rank) - prediction.TOGETHER_S)
+        share = optimizer_shares.get(rank, 0.0)
+        optimizer_s = min(machines[rank].optimizer_s, rest_s / share) if share else machines[rank].optimizer_s
+        machines[rank] = replace(machines[rank], optimizer_s=optimizer_s, other_s=rest_s - share * optimizer_s)
+    return replace(profile, machines=machines)
+
+
+def whole_pass_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> float:
+    """Return a machine's earlier time for a whole pass, or 0 if that does not stand for the observed passes."""
+    passes = observed[0].passes
+    if not passes or not profile.size or not 1 / SAME_SIZE <= observed[0].size / passes / profile.size <= SAME_SIZE:
+        return 0.0
+    # Sharing a pass saves no work. If it seems to, something has disturbed the earlier pass, or it was still cold.
+    shared_s = (sum(each.model_s - each.sharing_s for each in observed) + observed[0].loss_s) / passes
+    excess = min(each.whole_s or math.inf for each in profile.machines) / (shared_s or 1)
+    return profile.machines[rank].whole_s / max(1.0, excess) if excess <= CHANGE else 0.0
+
+
+def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
+    """Return the ways that fit no worse and should be faster than the current one, which takes `step_s`.
+
+    Time that the profile cannot explain counts against every way that uses the link.
+    """
+    current = prediction.predict(profile, way)
+    unexplained_s = step_s - current.step_s
+    found = []
+    for each in prediction.candidates(profile):
+        if each.way.kind == "alone":
+            is_faster = each.step_s < step_s
+        else:
+            each = replace(each, step_s=max(each.step_s + unexplained_s, max(each.busy_s)))
+            is_faster = each.step_s < (1 - (MIN_BALANCE_GAIN if is_alike(way, each.way) else MIN_SWITCH_GAIN)) * step_s
+        if is_faster and each.way != way and prediction.preference(each)[0] <= prediction.preference(current)[0]:
+            found.append(each)
+    return sorted(found, key=prediction.preference)

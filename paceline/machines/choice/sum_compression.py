@@ -1,0 +1,164 @@
+"""Compress the machines' gradient sum as the job's `codec` says, and choose its bits under "auto"."""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from paceline.codecs import sums
+from paceline.codecs.automatic import EARLY_STEPS, AutoCodec, SumTimes, describe, hint_line, switch_line
+from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
+from paceline.machines.choice.links import measure_links
+from paceline.machines.choice.ways import Prediction
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.sharing.compressed_sum import CompressingCoder
+from paceline.split.sharing.link_sum import LinkSum
+from paceline.split.sharing.shared_model import SharedModel
+from paceline.split.whole.scope import using_shards
+
+logger = logging.getLogger(__name__)
+
+PROBE_TOLERANCE = 2.0
+"""A probe confirms that a link is slow if it finds at most this many times the bandwidth that the sum has reached."""
+
+SURE_BITS = 4
+"""A prediction of so few bits is far enough from an exact sum to act on."""
+
+
+def sum_shares(model: nn.Module, codec: str) -> dict[str, float]:
+    """Return the share of a model's gradient bytes that is sent under each choice of "auto", and under `codec`."""
+    trained = [each for each in model.parameters() if each.requires_grad]
+    exact_bytes = sums.sent_bytes("none", trained) or 1
+    return {each: sums.sent_bytes(each, trained) / exact_bytes for each in {*AUTO_CODECS, codec} - {"auto"}}
+
+
+class SumCompression:
+    """Connects the sum's coder to the script's steps, its loss scale and its checkpoints.
+
+    Args:
+        codec: The job's `sum_codec`.
+        gives_hint: Whether an exact run should measure its first sums, to say what compression would gain. Machines
+            that choose their way know that from their predictions.
+
+    Attributes:
+        on_change: Is called when "auto" has taken another codec.
+    """
+
+    def __init__(self, shared: SharedModel, codec: str, gives_hint: bool) -> None:
+        total = shared.gradients.total
+        assert isinstance(shared.mesh, LinkMesh)
+        assert isinstance(total, LinkSum)
+        self.on_change: Callable[[], object] = lambda: None
+        self._shared = shared
+        self._mesh = shared.mesh
+        self._is_automatic = codec == "auto"
+        self._coder = CompressingCoder(self._mesh, "none" if self._is_automatic else codec, self._is_replicated)
+        self._meter = total.meter
+        self._auto = AutoCodec({})
+        self._trained: list[int] = []
+        self._next_probe = 0
+        """The first step after which the links may be probed again."""
+        if codec != "none":
+            total.coder = self._coder
+        if self._is_automatic or (codec == "none" and gives_hint):
+            self._meter.turn_on()
+            self._mesh.barrier("measuring the gradient sum")
+
+    def _is_replicated(self) -> bool:
+        return bool(self._shared.placement.sharers)
+
+    # The script's steps -----------------------------------------------------------------------------------------------
+
+    def on_applied(self, parameters: Iterable[Tensor]) -> None:
+        """Keep the rounding errors of the gradients that an optimizer has used."""
+        self._coder.residuals.commit(self._pending_indices(parameters))
+
+    def on_rejected(self, parameters: Iterable[Tensor]) -> None:
+        """Forget the rounding errors of the gradients that a step has left out."""
+        self._coder.residuals.roll_back(self._pending_indices(parameters))
+
+    def _pending_indices(self, parameters: Iterable[Tensor]) -> set[int]:
+        if not self._coder.residuals.pending_indices:
+            return set()
+        stepped = set(map(id, parameters))
+        with using_shards():
+            return {index for index, each in self._shared.gradients.replicated.items() if id(each) in stepped}
+
+    def follow_loss_scale(self, read: Callable[[], float]) -> None:
+        """Take the `get_scale` of the script's GradScaler, whose gradients are still scaled when they are summed."""
+        if self._coder.codec != "none":
+            self._coder.residuals.follow_loss_scale(read)
+
+    # Choosing the bits ------------------------------------------------------------------------------------------------
+
+    def take_times(self) -> SumTimes | None:
+        """Return this machine's times since the previous call, if they are wanted."""
+        return self._meter.take() if self._meter.is_on and self._mesh.size > 1 else None
+
+    def after_step(self, by_rank: Sequence[SumTimes]) -> None:
+        """Take every machine's `take_times`, and choose the next step's codec. This is collective."""
+        if not (self._is_replicated() and any(each.link_s_per_byte for each in by_rank)):
+            return
+        auto = self._auto
+        self._measure_sizes()
+        codec = auto.propose(by_rank)
+        if not self._is_automatic:
+            self._give_hint(codec, by_rank)
+        elif codec != auto.codec and (auto.codec != "none" or self._is_link_slow(by_rank)):
+            self._use(codec)
+            self.on_change()
+            if self._mesh.is_leader:
+                logger.info(switch_line(codec, auto.step_s_by_codec))
+
+    def start_as_predicted(self, chosen: Prediction) -> None:
+        """Skip the exact first sum if the machines have measured already that it would take many steps' time."""
+        if self._is_automatic and not self._auto.steps and chosen.step_s and BITS[chosen.codec] <= SURE_BITS:
+            self._use(chosen.codec)
+            self._auto.steps = 1
+            if self._mesh.is_leader:
+                logger.info("codec: the gradient sum now takes %s", describe(chosen.codec))
+
+    def _use(self, codec: str) -> None:
+        self._auto.switch(codec)
+        self._coder.use(codec)
+
+    @using_shards()
+    def _measure_sizes(self) -> None:
+        trained = self._shared.gradients.replicated
+        if list(trained) != self._trained:
+            self._trained = list(trained)
+            self._auto.sent_bytes = {codec: sums.sent_bytes(codec, trained.values()) for codec in AUTO_CODECS}
+
+    def _give_hint(self, codec: str, by_rank: Sequence[SumTimes]) -> None:
+        if self._auto.steps < EARLY_STEPS:
+            return
+        self._meter.is_on = False
+        step_s = self._auto.step_s_by_codec
+        line = hint_line(codec, step_s[codec], step_s["none"])
+        if line and self._is_link_slow(by_rank) and self._mesh.is_leader:
+            logger.info(line)
+
+    def _is_link_slow(self, by_rank: Sequence[SumTimes]) -> bool:
+        """Probe the links before giving up exactness, because a busy processor also delays the buckets."""
+        if self._auto.steps < self._next_probe:
+            return False
+        with self._shared.audit_budget.outside_the_step():
+            slowest_bits_per_s = min(link.bits_per_s for links in measure_links(self._mesh) for link in links)
+        most_s_per_byte = PROBE_TOLERANCE * 8 / slowest_bits_per_s
+        probed = [each._replace(link_s_per_byte=min(each.link_s_per_byte, most_s_per_byte)) for each in by_rank]
+        is_slow = most_bits(self._auto.predict(probed)) != "none"
+        if not is_slow:
+            self._next_probe = 2 * self._auto.steps
+        return is_slow
+
+    # Checkpoints ------------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"sum_codec": self._coder.codec, "feedback": self._coder.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self._is_automatic and state["sum_codec"] in AUTO_CODECS:
+            self._use(state["sum_codec"])
+            self._auto.steps = EARLY_STEPS if self._coder.codec != "none" else 0
+        self._coder.load_state_dict(state["feedback"])

@@ -1,0 +1,476 @@
+"""Run each pass on one machine, and let the script continue on all as if each had computed it.
+
+What the other machines do depends on what the pass leaves behind, as `Effects` lists. If it leaves nothing, they need
+not even wait for it.
+"""
+
+import contextlib
+import copy
+import functools
+import itertools
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+
+from paceline.errors import ModelError
+from paceline.machines.turns.black_box import (
+    LATE_EFFECTS,
+    LATE_EFFECTS_FIX,
+    BlackBox,
+    CarefulBatch,
+    python_random_states,
+)
+from paceline.machines.turns.delay_audit import DelayAudit
+from paceline.machines.turns.replay import Replay
+from paceline.machines.turns.rotation import Rotation, size_of
+from paceline.model import trees
+from paceline.model.passes import micro_batches
+from paceline.model.passes.micro_batches import Workload
+from paceline.model.passes.model_state import ModelState
+from paceline.protocol.findings import Precaution
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.sharing import outputs, randomness, script_graph
+from paceline.split.sharing.gradients import BackwardQueue, Delay
+from paceline.split.sharing.kept_graphs import KeptGraphs
+from paceline.split.sharing.lazy_tensor import with_values
+from paceline.split.sharing.outputs import Forecast, Handover, Summary
+from paceline.split.sharing.resumable import Resumable, Steps, run
+from paceline.split.sharing.script_graph import CollectedCall
+from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRunner
+from paceline.split.sharing.snapshots import Effects, Snapshot, load_buffers
+from paceline.split.whole.scope import using_shards
+from paceline.utils.torch_private import top_saved_tensors_hooks, version_or_zero
+
+
+class Report(NamedTuple):
+    """What the machine that has computed a forward pass tells the others. Without a `summary`, all compute it."""
+
+    summary: Summary | None
+    effects: int
+    buffers: dict[str, Tensor]
+    has_drawn: bool
+    allows_delays: bool = True
+
+
+@dataclass
+class History:
+    """What the passes of one kind of call have done so far.
+
+    Attributes:
+        number: That of the pass with the `latest` report.
+        has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
+            checkpoint repeats them.
+        has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
+    """
+
+    audit: DelayAudit
+    latest: Report | None = None
+    number: int = 0
+    has_plain_backward: bool = False
+    has_raised: bool = False
+    kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
+
+    @property
+    def repeats(self) -> bool:
+        """Whether every machine computes the next forward pass, without waiting for its report."""
+        return self.latest is not None and self.must_repeat(self.latest.effects)
+
+    def must_repeat(self, effects: int) -> bool:
+        """Return whether the other machines must compute a forward pass with these effects too."""
+        return effects > Effects.BUFFERS or (effects == Effects.BUFFERS and not self.has_plain_backward)
+
+
+@dataclass(eq=False)
+class Turn:
+    """One pass on one machine.
+
+    Attributes:
+        number: Counts the passes of the run.
+        before: The model's state before the forward pass.
+        inputs: The shapes of its arguments.
+        is_loss: Whether the output is known to be the scalar that will be differentiated.
+        size: See `size_of`.
+        batch: Learns what the pass does, if a library has offered its batch.
+        tensors: Those of the output, if this machine has computed it.
+        is_freed: Whether a backward pass has freed its graph.
+    """
+
+    owner: int
+    number: int
+    module: nn.Module
+    before: Snapshot
+    inputs: outputs.Shapes
+    history: History
+    forecast: Forecast
+    replay: Replay
+    may_queue: bool
+    is_loss: bool
+    size: int
+    batch: CarefulBatch | None
+    effects: int = Effects.NONE
+    tensors: list[Tensor] | None = None
+    is_freed: bool = False
+
+    def learn(self, report: Report) -> Report:
+        if self.number > self.history.number:  # The report of an earlier pass may arrive later.
+            self.history.latest = report
+            self.history.number = self.number
+        self.history.audit.allows_delays &= report.allows_delays
+        if self.batch is not None:
+            self.batch.on_report(bool(report.effects), report.has_drawn)
+        if report.summary is not None:
+            self.forecast.learn(self.before, self.inputs, report.summary)
+        if report.effects >= Effects.OTHER:
+            self.replay.release("it changes attributes, variables or weights")
+        return report
+
+
+class _Queue(BackwardQueue):
+    def __init__(self) -> None:
+        self.tasks: deque[Callable[[], None]] = deque()
+
+    def __len__(self) -> int:
+        return len(self.tasks)
+
+    def work(self) -> bool:
+        if has_work := bool(self.tasks):
+            self.tasks.popleft()()
+        return has_work
+
+    def discard(self) -> None:
+        self.tasks.clear()
+
+
+class PassesInTurn(WayRunner):
+    """Computes each pass on the machine that `rotation` names. Set its shares before the first step."""
+
+    def __init__(self, shared: SharedModel) -> None:
+        assert isinstance(shared.mesh, LinkMesh)
+        self.rotation = Rotation([1])
+        self.queue = _Queue()
+        self.black_box = BlackBox(shared, self.rotation)
+        self._shared = shared
+        self._mesh = shared.mesh
+        self._gradients = shared.gradients
+        self._histories = defaultdict[Hashable, History](lambda: History(DelayAudit(shared)))
+        self._numbers = itertools.count(1)
+        self._takes_shortcuts = Precaution.NO_SHORTCUTS not in shared.mesh.circumstances.precautions
+
+    def activate(self) -> None:
+        self._gradients.queue = self.queue
+
+    def deactivate(self) -> None:
+        self.black_box.careful = None
+
+    def begin_step(self, sizes: Sequence[int]) -> None:
+        self.rotation.plan(sizes)
+
+    def end_passes(self) -> None:
+        self.black_box.careful = None
+        if self.rotation.taken:
+            self.rotation.restart()
+
+    def forward(self, call: Call) -> Any:
+        # A checkpoint around the call, or an input with a graph, needs the gradient on every machine at once.
+        is_checkpointed = top_saved_tensors_hooks(False) is not None
+        if not call.is_training or call.has_cache or is_checkpointed or trees.differentiable(call.arguments):
+            return self.whole(call)
+        if self._shared.own_inputs.differ(call):
+            return self.whole(call)
+        steps = self._take_turn(call.forward, call.module, call.module, call.arguments, True)
+        return Resumable(steps, _boxing(call.forward))
+
+    def whole(self, call: Call) -> Resumable:
+        """Compute a call on every machine. Nothing watches its effects, so no machine may skip such a batch."""
+        if self.black_box.careful is not None:
+            self.black_box.careful.has_obstacle = True
+        return self._shared.whole(call)
+
+    def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
+        """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
+        steps = self._take_turn(function, None, caller, ((batch,), {}), may_queue)
+        with self._mesh.sharing_exceptions("a forward pass"):
+            loss: Tensor = run(Resumable(steps, _boxing(function)))
+        return loss
+
+    def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
+        if trees.differentiable(work.batch):
+            return self._shared.whole_backward(work, scale)
+        torch.autograd.backward(scale(loss := self.loss(work.function, work.batch, caller, may_queue=True)))
+        return loss.detach()
+
+    # Forward ----------------------------------------------------------------------------------------------------------
+
+    def _take_turn(
+        self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
+    ) -> Steps:
+        if any(type(each) is not Tensor for each in trees.tensors(arguments)):
+            arguments = trees.map_tensors(with_values, arguments)
+        shared = self._shared
+        with self._gradients.overhead():
+            turn = self._begin(function, called, caller, arguments, may_queue)
+        history = turn.history
+        is_owner = self._mesh.rank == turn.owner
+        repeats = turn.history.repeats
+        backward = functools.partial(self._backward, turn)
+        on_large_gradient = turn.forecast.expect_large_gradients
+        attach = shared.collector.for_call(CollectedCall("passes in turn", backward, on_large_gradient, turn.replay))
+        handover = Handover(shared.deliveries, turn.owner, attach)
+        latest = history.latest
+
+        may_go_ahead = self._takes_shortcuts and not is_owner and not history.has_raised
+        if may_go_ahead and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
+
+            def on_report(report: Report | None) -> Summary:
+                if report is None:
+                    self._mesh.await_failure()
+                return self._as_foreseen(turn.learn(report), latest, *found)
+
+            delivery = shared.deliveries.expect(turn.owner, on_report)
+            self._skip_draws(latest)
+            return handover.build_ahead(*found, delivery)
+
+        output = None
+        if is_owner:
+            with self._on_exception(turn, lambda: shared.deliveries.send(None)):
+                output, report = yield from self._compute(turn, arguments)
+            shared.deliveries.send(turn.learn(report))
+        else:
+            if repeats:
+                with self._on_exception(turn, lambda: shared.deliveries.expect(turn.owner)):
+                    output, _ = yield from self._compute(turn, arguments)
+            report = shared.deliveries.expect(turn.owner, lambda got: got and turn.learn(got)).result()
+            if report is None:
+                if not repeats:  # An exception cannot be sent, but it usually recurs, after the same side effects.
+                    self._gradients.drain()
+                    with self._on_exception(turn, lambda: None):
+                        yield from self._compute(turn, arguments)
+                self._mesh.await_failure()
+            if report.effects:
+                self._gradients.drain()
+            if not repeats and history.must_repeat(report.effects):
+                output, _ = yield from self._compute(turn, arguments)
+            load_buffers(turn.module, report.buffers)
+        self._skip_draws(report)
+        if report.summary is None:
+            shared.open_passes.discard(turn)
+            turn.tensors = None
+            return output
+        turn.effects = report.effects
+        return handover.build(report.summary, output if is_owner else None)
+
+    def _as_foreseen(self, report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:
+        """Check the report of a pass that this machine has not waited for."""
+        if report.summary is None or report.effects or report.has_drawn != latest.has_drawn:
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
+        try:
+            return outputs.check_foreseen(expected, shapes, report.summary)
+        except ModelError as error:
+            self._mesh.on_wrong_step(error.what, error.fix, Precaution.NO_SHORTCUTS)
+
+    @contextlib.contextmanager
+    def _on_exception(self, turn: Turn, skip_report: Callable[[], object]) -> Iterator[None]:
+        """Give up a pass that raises. Its owner sends None in place of the report."""
+        try:
+            yield
+        except Exception:
+            skip_report()
+            turn.history.has_raised = True
+            self._shared.open_passes.discard(turn)
+            raise
+
+    def _begin(
+        self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
+    ) -> Turn:
+        """Assign the next pass to a machine, which first finishes its earlier one."""
+        shared = self._shared
+        mesh = self._mesh
+        module = called or self._shared.model
+        size = size_of(arguments)
+        owner = self.rotation.take(size)
+        mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
+        kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
+        history = self._histories[kind]
+        computes = mesh.rank == owner or history.repeats
+        with using_shards():
+            self._gradients.before_forward()
+            if computes:
+                self._gradients.drain()
+            # A library's loss has one form, so a machine that skips it looks for the script's changes once in a step.
+            is_skipped = called is None and not computes and self.rotation.taken > 1
+            before = (is_skipped and shared.snapshots.get(module)) or shared.snapshots.current(module)
+        turn = Turn(
+            owner=owner,
+            number=next(self._numbers),
+            module=module,
+            before=before,
+            inputs=outputs.shapes_of(arguments),
+            history=history,
+            forecast=shared.forecasts.of(kind, called, before),
+            replay=Replay(shared, function, arguments, before),
+            may_queue=may_queue and self._takes_shortcuts,
+            is_loss=called is None,
+            size=size,
+            batch=self.black_box.careful,
+        )
+        if turn.batch is not None:
+            turn.batch.on_forward(size)
+        shared.open_passes.add(turn)
+        return turn
+
+    def _timing(self, turn: Turn, size: int) -> contextlib.AbstractContextManager[None]:
+        """A pass that other machines repeat for its effects shows a machine's speed only on its owner."""
+        return self._gradients.undisturbed(size) if turn.owner == self._mesh.rank else self._gradients.repeating()
+
+    def _skip_draws(self, report: Report) -> None:
+        if report.has_drawn:
+            randomness.skip_ahead(self._mesh.device, self._shared.steps(), self.rotation.taken)
+        if self.black_box.careful is not None:
+            self.black_box.careful.remember_generators()
+
+    def _compute(self, turn: Turn, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
+        """Run the forward pass here, and find out what it has changed."""
+        shared = self._shared
+        latest = turn.history.latest
+        given = arguments
+        # A queued pass needs inputs that the script cannot overwrite. A pass that changes them gets the real ones.
+        turn.may_queue &= latest is not None and latest.effects < Effects.OTHER
+        if turn.may_queue:
+            arguments = trees.map_tensors(Tensor.clone, arguments)
+        observer = turn.forecast.observer()
+        kept_graphs = turn.history.kept_graphs
+        with using_shards(), self._gradients.timed():
+            before = _Surroundings(turn.before, arguments)
+            with (
+                shared.interceptor.computing(),
+                randomness.undone_draws(self._mesh.device) as has_drawn,
+                kept_graphs.watching(),
+                self._timing(turn, 0),
+                observer or contextlib.nullcontext(),
+            ):
+                box = yield arguments
+            turn.may_queue &= not kept_graphs.has_hooks
+            effects, buffers = turn.before.effects()
+            effects = max(effects, before.effects(given))
+        with self._gradients.overhead():
+            if effects < Effects.GRAPH and kept_graphs.is_any_kept(box):
+                effects = Effects.GRAPH
+        output = box.pop()
+        if turn.is_loss:  # Nothing else is differentiated.
+            effects = min(effects, Effects.OTHER)
+        if effects == Effects.GRAPH or not outputs.can_send(output):
+            return output, Report(None, int(Effects.GRAPH), {}, has_drawn())
+        turn.tensors = trees.tensors(output)
+        summary = Summary.of(output, observer is None or not observer.has_read)
+        return output, Report(summary, int(effects), buffers, has_drawn(), turn.history.audit.allows_delays)
+
+    # Backward ---------------------------------------------------------------------------------------------------------
+
+    def _backward(self, turn: Turn, given: dict[int, Tensor], keeps_graph: bool) -> None:
+        shared = self._shared
+        gradients = self._gradients
+        is_owner = self._mesh.rank == turn.owner
+        tensors = turn.tensors
+        self._mesh.check_in("a backward pass")
+        shared.loss_record.add(given[index] for index in sorted(given))
+        if turn.batch is not None:
+            turn.batch.on_backward(gradients.has_common_gradients)
+        if turn.is_freed:
+            raise RuntimeError(script_graph.FREED_GRAPH)
+        replay = copy.copy(turn.replay)  # An audit needs it after its release.
+        if not keeps_graph:
+            turn.is_freed = True
+            shared.open_passes.discard(turn)
+            turn.replay.release("backward() has freed it")
+            turn.tensors = None
+        is_plain = not turn.effects or turn.history.has_plain_backward
+        if turn.effects and not is_plain:  # Every machine repeats it, and so needs the gradients of all outputs.
+            given = {index: with_values(each) for index, each in given.items()}
+        with gradients.backward_pass() as may_wait:
+            if tensors is None or (is_plain and not is_owner):
+                return
+            roots = [tensors[index] for index in given]
+            values = list(map(script_graph.plain, given.values()))
+            if not is_owner:
+                with gradients.discarded():
+                    self._differentiate(turn, roots, values, keeps_graph)
+                return
+            gradients.drain()
+            may_wait &= turn.may_queue and is_plain and not keeps_graph and turn.history.audit.allows_delays
+            delay = self._find_delay(turn, tensors) if may_wait else None
+            if delay is not None:  # The script may have passed its own tensor to backward().
+                values = [each.clone() for each in values]
+            number = gradients.passes
+            is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
+
+            def task(delay: Delay | None = None) -> None:
+                with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
+                    self._differentiate(turn, roots, values, keeps_graph)
+
+            if delay is None:
+                task()
+            elif not turn.history.audit.is_due():
+                self.queue.tasks.append(functools.partial(task, delay))
+            else:
+                by_index = dict(zip(given, values, strict=True))
+                if check := turn.history.audit.run(task, replay, by_index, functools.partial(self._find_delay, turn)):
+                    self.queue.tasks.append(check)
+
+    def _find_delay(self, turn: Turn, tensors: list[Tensor]) -> Delay | None:
+        nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
+        return self._gradients.find_delay(nodes, functools.partial(self._shared.snapshots.current, turn.module))
+
+    def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
+        shared = self._shared
+        device = self._mesh.device
+        before = shared.snapshots.current(turn.module)
+        with (
+            shared.interceptor.computing(),
+            randomness.preserved(device),
+            torch.autocast(device.type, enabled=False),
+            self._timing(turn, turn.size),
+        ):
+            script_graph.differentiate(roots, values, keeps_graph)
+        is_plain = before.is_current
+        if not is_plain and (not turn.effects or turn.history.has_plain_backward):
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("backward"), LATE_EFFECTS_FIX)
+        elif turn.effects:
+            turn.history.has_plain_backward = is_plain
+
+
+def _boxing(function: Callable[..., Any]) -> Callable[..., list[Any]]:
+    """Put the output into a list, so that the frames that pass it on do not count as references to it."""
+    return lambda *args, **kwargs: [function(*args, **kwargs)]
+
+
+class _Surroundings:
+    """What a pass may change outside the model's own state: weights, its arguments, and Python's random generators."""
+
+    def __init__(self, snapshot: Snapshot, arguments: Any) -> None:
+        self._snapshot = snapshot
+        self._arguments = arguments
+        self._containers = ModelState(nn.Module(), [*arguments[0], *arguments[1].values()])
+        self._marks = self._read_marks()
+
+    def _read_marks(self) -> list[Any]:
+        tensors = [each for each in trees.walk(self._arguments, enters_objects=True) if isinstance(each, Tensor)]
+        versions = [version_or_zero(each) for each in tensors]
+        return [versions, self._snapshot.weight_stamps(), python_random_states()]
+
+    def effects(self, originals: Any) -> Effects:
+        """Return the effects. Writes to copies of the arguments are passed on to the `originals`."""
+        marks = self._read_marks()
+        added = self._containers.changed_values()
+        if marks[0] != self._marks[0] and originals is not self._arguments:
+            for original, copied in zip(trees.tensors(originals), trees.tensors(self._arguments), strict=False):
+                original.copy_(copied.detach())
+        if any(
+            isinstance(each, Tensor) and each.grad_fn is not None for each in trees.walk(added, enters_objects=True)
+        ):
+            return Effects.GRAPH
+        return Effects.OTHER if added or marks != self._marks else Effects.NONE

@@ -1,0 +1,166 @@
+"""Notice what a pass, or the script between two passes, has changed in a model apart from its gradients."""
+
+import contextlib
+import enum
+import functools
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from paceline.model import dirty_tracking, trees
+from paceline.model.passes.model_state import ModelState
+from paceline.model.passes.script_code import is_script_class
+from paceline.model.tensor_hashes import digest_of
+from paceline.split.sharing.known_code import is_known_layer, origin_of, package_of
+from paceline.utils.torch_private import (
+    backward_hooks,
+    backward_pre_hooks,
+    forward_hooks,
+    forward_pre_hooks,
+    global_backward_hooks,
+    global_forward_hooks,
+    global_forward_pre_hooks,
+    own_buffers,
+    own_parameters,
+    version_of,
+    version_or_zero,
+)
+
+MAX_COMPARED_ELEMENTS = 2**22
+"""A larger buffer, such as a quantized weight, is watched only by its version counter."""
+
+FOLLOWED_PACKAGES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers"})
+"""Their hooks keep what they see in the model or in its output."""
+
+
+class Effects(enum.IntEnum):
+    """What a pass has left behind. Each level needs more of the machines that have not computed it."""
+
+    NONE = 0
+    BUFFERS = 1
+    """It has only changed buffers, whose new values can be sent."""
+    OTHER = 2
+    """It has changed attributes, variables, weights or its arguments, so they must repeat its forward pass."""
+    GRAPH = 3
+    """The script can reach its graph other than through the output, so they must compute all of it."""
+
+
+class Snapshot:
+    """The state of a module, and of the variables that its `forward` and its hooks refer to."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._state = ModelState(module, ()).copy_values(max_elements=MAX_COMPARED_ELEMENTS)
+        self._module = module
+        self._buffers = {name: (each, _version(each)) for name, each in module.named_buffers()}
+        self._parameters = [
+            dict.values(own_parameters(each)) for each in self._state.modules if isinstance(own_parameters(each), dict)
+        ]
+
+    @property
+    def is_current(self) -> bool:
+        """Whether nothing has changed. It waits at most once for each device."""
+        has_versions = all(_version(each) == version for each, version in self._buffers.values())
+        return has_versions and not self._state.changed_values() and not self._state.is_written()
+
+    @functools.cached_property
+    def _has_unfollowed_hooks(self) -> bool:
+        """Whether a hook may keep a tensor where `ModelState` does not look, or acts in the backward pass."""
+        modules = self._state.modules
+        packages = FOLLOWED_PACKAGES | {package_of(type(each)) for each in modules}
+        forward = [
+            hook for each in modules[1:] for hook in (*forward_pre_hooks(each).values(), *forward_hooks(each).values())
+        ]
+        backward = any(backward_hooks(each) or backward_pre_hooks(each) for each in modules[1:])
+        return backward or any(
+            package_of(hook) not in packages and not is_script_class(origin_of(hook)) for hook in forward
+        )
+
+    def weight_stamps(self) -> list[Any]:
+        """Return a value that changes with every write to a parameter, and with every new attribute of one."""
+        weights = [each for values in self._parameters for each in values if each is not None]
+        aliases = list(map(dirty_tracking.aliases.get, map(id, weights)))
+        attributes = sum(map(len, map(vars, weights)))
+        if not (dirty_tracking.is_access_reported and any(aliases)):  # A write through `.data` raises no counter.
+            return [attributes, *(digest_of(each.detach()) for each in weights if each.layout is torch.strided)]
+        return [
+            attributes,
+            *map(_version, weights),
+            *((version_of(each.values), each.writes) for each in aliases if each is not None),
+        ]
+
+    def effects(self) -> tuple[Effects, dict[str, Tensor]]:
+        """Return what has changed since the snapshot, and the buffers among that."""
+        tables = (
+            global_forward_pre_hooks,
+            global_forward_hooks,
+            global_backward_hooks,
+        )
+        if self._has_unfollowed_hooks or any(
+            package_of(hook) != "paceline" for each in tables for hook in each.values()
+        ):
+            return Effects.GRAPH, {}
+        if self.is_current:
+            return Effects.NONE, {}
+        changed = [*self._state.changed_values(), *self._state.written()]
+        changed += [each for each, version in self._buffers.values() if _version(each) != version]
+        if any(
+            isinstance(leaf, Tensor) and leaf.grad_fn is not None for leaf in trees.walk(changed, enters_objects=True)
+        ):
+            return Effects.GRAPH, {}
+        ids = set(map(id, changed))
+        buffers = {name: each for name, each in self._module.named_buffers() if id(each) in ids}
+        is_sendable = all(
+            type(each) is Tensor and each.layout is torch.strided and name in self._buffers
+            for name, each in buffers.items()
+        )
+        return (Effects.BUFFERS, buffers) if is_sendable and len(buffers) == len(ids) else (Effects.OTHER, {})
+
+    def covers(self, modules: Iterable[nn.Module]) -> bool:
+        """Return whether `replayed` brings back all that a call of these modules reads, apart from their weights."""
+        tables = global_forward_pre_hooks, global_forward_hooks
+        has_global_hooks = any(package_of(hook) != "paceline" for each in tables for hook in each.values())
+        return not has_global_hooks and self._covered.issuperset(modules)
+
+    @functools.cached_property
+    def _covered(self) -> set[nn.Module]:
+        def is_covered(module: nn.Module) -> bool:
+            # Large integers are quantized weights, which no script writes.
+            floats = [each for each in own_buffers(module).values() if each is not None and each.is_floating_point()]
+            return is_known_layer(module) and all(each.numel() <= MAX_COMPARED_ELEMENTS for each in floats)
+
+        others = {each for each in self._state.modules if not is_covered(each)}
+        return {each for each in self._state.modules if not others or others.isdisjoint(each.modules())}
+
+    @contextlib.contextmanager
+    def replayed(self, undoes_changes: bool = False) -> Iterator[None]:
+        """Compute a forward pass again, with the attributes and buffers that the model had.
+
+        Args:
+            undoes_changes: Undo the block's changes even if the model is still in that state.
+        """
+        with contextlib.nullcontext() if self.is_current and not undoes_changes else self._state.replayed():
+            yield
+
+
+class Snapshots(dict[nn.Module, Snapshot]):
+    def current(self, module: nn.Module) -> Snapshot:
+        """Return a snapshot of the module as it is now. It stays the same object until something changes."""
+        if module not in self or not self[module].is_current:
+            self[module] = Snapshot(module)
+        return self[module]
+
+
+def load_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
+    """Take over the buffers that another machine's pass has changed."""
+    for name, values in buffers.items():
+        buffer = module.get_buffer(name)
+        if (values.shape, values.dtype) == (buffer.shape, buffer.dtype):
+            buffer.data.copy_(values)
+        else:  # The observers of quantization resize theirs.
+            buffer.data = values.to(buffer.device)
+
+
+def _version(tensor: Tensor) -> int:
+    return version_or_zero(tensor)

@@ -1,0 +1,9 @@
+"""Tensor parallelism: split the weight matrices inside each block (Shoeybi et al. 2019, Megatron-LM).
+
+Read `apply.py`, then `plan.py`, `splitting.py` and `verification.py`, which choose, apply and test the split.
+"""
+
+from paceline.split.tensor.apply import allow_mixed_parameters, apply_tensor_parallel
+from paceline.split.tensor.layers import TensorSplit
+
+__all__ = ["TensorSplit", "allow_mixed_parameters", "apply_tensor_parallel"]

@@ -1,0 +1,1 @@
+"""The gradient sum between machines, with its buckets, codecs and error feedback."""

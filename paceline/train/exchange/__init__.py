@@ -1,0 +1,4 @@
+"""What a training loop knows of its backend, and the helpers that several backends share.
+
+Start with `interfaces.py`.
+"""

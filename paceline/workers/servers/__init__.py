@@ -1,0 +1,5 @@
+"""The parameter server backend, `via = "servers"`."""
+
+from paceline.workers.servers.worker import ServerExchange
+
+worker_side = ServerExchange
