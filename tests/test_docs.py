@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 PAGES = sorted([*ROOT.glob("*.md"), ROOT / "benchmarks/README.md", ROOT / "examples/README.md", *DOCS.rglob("*.md")])
 SOURCE_FOLDERS = ("paceline", "tests", "benchmarks", "examples", "docs")
-CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/workers/KIND.py"}
+CREATED_BY_THE_READER = {"paceline/policies/partial.py", "paceline/workers/KIND/worker.py"}
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 

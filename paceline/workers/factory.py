@@ -12,12 +12,12 @@ from paceline.workers.local_sgd.worker import LocalSGD, LocalStepper
 
 
 def create_exchange(job: Job, client: Client, meter: Meter, stepper: LocalStepper | None = None) -> Exchange:
-    """Call `worker_side` in the backend's module, `paceline.workers.<kind>`, and add local SGD if the job uses it.
+    """Call `worker_side` in the backend's `worker.py`, and add local SGD if the job uses it.
 
     `stepper` makes any local steps. The default steps the model that joins.
     """
     stepper = stepper or LocalStepper()
-    backend = importlib.import_module(f"paceline.workers.{job.exchange.kind}").worker_side(job, client, meter)
+    backend = importlib.import_module(f"paceline.workers.{job.exchange.kind}.worker").worker_side(job, client, meter)
     if job.uses_local_steps:
         return LocalSGD(job, client, meter, backend, stepper)
     return cast(Exchange, AutotunedExchange(job, client, meter, backend, stepper) if job.autotune else backend)

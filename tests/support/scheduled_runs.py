@@ -26,9 +26,9 @@ from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume.script_frames import ScriptCode
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.worker import Worker
-from paceline.workers import servers
 from paceline.workers.allreduce.replica_operations import ReplicaOperations
 from paceline.workers.allreduce.worker import AllReduceExchange
+from paceline.workers.servers.worker import ServerExchange
 from tests.support.in_memory_group import MemoryMeets, Room
 from tests.support.in_memory_transport import Network, Process
 from tests.support.policy_world import kept
@@ -162,7 +162,7 @@ class Run:
             operations = ReplicaOperations(self.job, client, meter, lambda _: MemoryMeets(self.network, self.rooms))
             exchange: Exchange = AllReduceExchange(client, meter, operations)
         else:
-            exchange = servers.worker_side(self.job, client, meter)
+            exchange = ServerExchange(self.job, client, meter)
         RunFolder(Path()).attach(client)
         own = WorkerState(rank, client, Log(), client.folder, False, None)  # type: ignore[arg-type]
         worker = Worker(rank, self.job, client, exchange, Log(), meter, own)  # type: ignore[arg-type]

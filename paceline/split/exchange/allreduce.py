@@ -27,10 +27,10 @@ from paceline.split.mesh import RankMesh
 from paceline.store.events.time_breakdown import Meter
 from paceline.sums.group import GroupBroken
 from paceline.train.exchange.interfaces import Contribution
-from paceline.workers.allreduce import group_factory
 from paceline.workers.allreduce.model_edits import EditTracker, RepeatedEditFilter
 from paceline.workers.allreduce.operations import Update
 from paceline.workers.allreduce.replica_operations import ReplicaOperations
+from paceline.workers.allreduce.worker import group_factory
 from paceline.workers.groups.step_metadata import ADOPTED, digest
 
 POLL_S = 0.2

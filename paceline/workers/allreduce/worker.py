@@ -9,10 +9,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.client.connection import Client
+from paceline.config import backends
+from paceline.job import Job
 from paceline.model.replica.device_transfer import read_all
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.protocol import messages as m
@@ -22,6 +25,8 @@ from paceline.train.exchange.interfaces import Contribution, Exchange, JoinResul
 from paceline.utils.log import notice
 from paceline.workers.allreduce.custom_optimizers import training_mode
 from paceline.workers.allreduce.operations import TensorOperations, Update
+from paceline.workers.allreduce.replica_operations import ReplicaOperations
+from paceline.workers.groups.factory import DeviceGroupFactory, GlooGroupFactory, GroupFactory, NativeGroupFactory
 from paceline.workers.groups.regrouping import Regrouper
 
 
@@ -237,3 +242,40 @@ class AllReduceExchange(Exchange):
 
     def snapshot(self) -> tuple[ModelWriter, float]:
         return self._operations.snapshot()
+
+
+def worker_side(job: Job, client: Client, meter: Meter) -> Exchange:
+    """Create the all-reduce exchange for a worker."""
+    operations = ReplicaOperations(
+        job, client, meter, lambda device: group_factory(job, client.own_host, client, device), can_compress=True
+    )
+    return AllReduceExchange(client, meter, operations)
+
+
+def in_place_of_servers(job: Job, client: Client, meter: Meter, is_local: bool) -> Exchange:
+    """Create the exchange of a run that has chosen all-reduce by itself. `is_local` means that it has one host.
+
+    Traffic between hosts stays encrypted, as it is with servers.
+    """
+
+    def listen(device: torch.device) -> GroupFactory:
+        factory: GroupFactory = NativeGroupFactory(client.own_host, client, job.tls)
+        if device.type != "cpu":
+            may_use_nccl = job.tls == "off" or (is_local and job.tls != "on")
+            factory = DeviceGroupFactory(factory, "127.0.0.1" if is_local else client.own_host, device, may_use_nccl)
+        return factory
+
+    if client.reconnector is not None:
+        client.reconnector.has_peers = True
+    return AllReduceExchange(client, meter, ReplicaOperations(job, client, meter, listen, can_compress=True))
+
+
+def group_factory(job: Job, host: str, client: Client, device: torch.device) -> GroupFactory:
+    """Listen for peers on `host`, over the transport that the job selects."""
+    assert isinstance(job.exchange, backends.AllReduce)
+    over = job.exchange.over
+    inner: GroupFactory = NativeGroupFactory(host, client, job.tls, links_all=job.codec not in ("none", "auto"))
+    if over == "torch":
+        inner = GlooGroupFactory(host, inner)
+    may_use_nccl = over != "links" and job.tls != "on"  # NCCL cannot encrypt
+    return inner if device.type == "cpu" else DeviceGroupFactory(inner, host, device, may_use_nccl)

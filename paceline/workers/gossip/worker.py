@@ -237,3 +237,6 @@ class GossipExchange(Exchange):
     def snapshot(self) -> tuple[None, float]:
         """Jobs with gossip cannot enable checkpoints."""
         return None, 0.0
+
+
+worker_side = GossipExchange

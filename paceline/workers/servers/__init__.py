@@ -1,5 +1,1 @@
 """The parameter server backend, `via = "servers"`."""
-
-from paceline.workers.servers.worker import ServerExchange
-
-worker_side = ServerExchange

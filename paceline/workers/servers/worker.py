@@ -43,9 +43,8 @@ from paceline.train.exchange.interfaces import (
 )
 from paceline.train.exchange.weight_sampler import WeightSampler
 from paceline.utils.log import notice
-from paceline.workers import allreduce
 from paceline.workers.allreduce.replica_operations import ReplicaOperations
-from paceline.workers.allreduce.worker import AllReduceExchange
+from paceline.workers.allreduce.worker import AllReduceExchange, in_place_of_servers
 from paceline.workers.groups.relayed import RelayedGroupFactory
 from paceline.workers.servers.auto_codec import (
     CodecChooser,
@@ -109,7 +108,7 @@ class ServerExchange(SwitchableExchange):
         job = self._job
         client = self._client
         if (chosen := choose_backend(job, client, model, optimizers)).is_allreduce:
-            self._replacement = allreduce.in_place_of_servers(job, client, self._meter, chosen.is_local)
+            self._replacement = in_place_of_servers(job, client, self._meter, chosen.is_local)
             return self._replacement
         if runs_on_workers(job, model, optimizers, client.rank):
             operations = ReplicaOperations(
@@ -433,3 +432,6 @@ class EditSender:
         answers = [self._client.wait_for(m.EditReceived) for _ in frames]
         self._replica.accept_edits([chunk for chunk, _, _ in edits])
         return any(answer.differs for answer in answers)
+
+
+worker_side = ServerExchange

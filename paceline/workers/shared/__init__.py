@@ -1,5 +1,1 @@
 """The shared-memory backend, `via = "shared"`."""
-
-from paceline.workers.shared.worker import SharedMemoryExchange
-
-worker_side = SharedMemoryExchange

@@ -245,3 +245,6 @@ class CheckpointPause:
 
     def _reset(self) -> None:
         self._is_paused = False
+
+
+worker_side = SharedMemoryExchange
