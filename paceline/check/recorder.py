@@ -1,139 +1,243 @@
-"""Record a real worker's batches, random states, gradients and weights, and end its script after a few steps."""
+"""Record each update of a program, and end the program after the last one. The plain and shared runs both use this."""
 
 import contextlib
+import functools
+import math
+import os
+import random
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
-from torch import Tensor
+import numpy as np
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from paceline.check.batches import to_plain
-from paceline.check.probe import Probe
-from paceline.check.report import NotComparable
-from paceline.check.trace import Call, Trace
-from paceline.client.interrupts import runs_script
-from paceline.errors import Stopped
-from paceline.launching.script.loading import TrainFunction
-from paceline.model.optimizers.introspection import is_optimizer
-from paceline.train import rng_state
-from paceline.train.data.batch_size import batch_size_of
-from paceline.train.sync_batch_norm import sync_layers
-from paceline.train.worker import Worker
-from paceline.utils.torch_private import step_post_hooks
+from paceline.check.dropout import DropoutSwitch, make_noise_constant
+from paceline.check.records import SAMPLE_SIZE, MachineRecord, StepRecord, TensorRecord
+from paceline.launching.program.channel import Channel
+from paceline.launching.program.check_plan import ENDED, CheckPlan
+from paceline.model import trees
+from paceline.utils.torch_private import DataLoaderIterator, non_persistent_buffers, own_buffers, own_parameters
+
+KILLED_WITHIN_S = 30.0
+SKETCH_ROWS = 2048
+"""A large gradient is converted to float32 in pieces of so many rows."""
 
 
-class Recorder:
-    """Runs a train function up to update `steps`. The run saves and stops after update `suspend_at`, if that is set."""
+class Recorder(ABC):
+    """Watches a process from its import of PyTorch on. A subclass says where the tensors are and where records go.
 
-    def __init__(
-        self, folder: Path, steps: int, suspend_at: int = 0, is_neutral: bool = False, with_gradients: bool = False
-    ) -> None:
-        self._folder, self._steps, self._suspend_at = folder, steps, suspend_at
-        self._is_neutral, self._with_gradients = is_neutral, with_gradients
-        self._calls = [Call()]
-        self._gradients: list[dict[str, Any]] = [{"dense": {}, "rows": {}}]
-        self._attempts = 0
-        self._has_backward = False
+    Attributes:
+        step: The number of updates so far. A step that a loss scaler skips is none.
+    """
 
-    @runs_script
-    def __call__(self, train: TrainFunction, worker: Worker) -> None:
-        self._worker = worker
-        self._context = worker._context  # noqa: SLF001
-        self._stepper = worker._stepper  # noqa: SLF001
-        self._trace = Trace(self._folder, worker.rank)
-        self._with_gradients &= worker.rank == 1
-        vars(worker).update(prepare=self._prepare, all_gather=self._all_gather, apply_batch_size=self._apply_batch_size)
-        train(worker)
+    def __init__(self, channel: Channel, plan: CheckPlan) -> None:
+        self.step = plan.done_steps
+        self._channel = channel
+        self._plan = plan
+        self._dropout = DropoutSwitch()
+        self._optimizers: list[Optimizer] = []
+        self._is_training = False
+        self._is_noise_due = plan.has_constant_noise
+        self._open_steps = 0
+        self._is_in_backward = False
+        self._losses: list[Tensor] = []
+        self._norms: list[Tensor] = []
+        self._batches: list[int] = []
+        self._began_s = time.perf_counter()
+        register_optimizer_step_pre_hook(self._on_step_begin)
+        register_optimizer_step_post_hook(self._on_step_end)
+        surround(Optimizer, "__init__", self._build_optimizer)
+        surround(Tensor, "backward", self._run_backward)
+        surround(DataLoaderIterator, "__next__", self._read_batch)
 
-    def _prepare(self, *things: Any, **options: Any) -> Any:
-        if self._context.model is not None:  # Only the first training phase is compared.
-            raise Stopped
-        prepared = Worker.prepare(self._worker, *things, **options)
-        self._probe = probe = Probe(things)
-        start = {"batch_norms": list(probe.batch_norms), "dropout": bool(probe.dropouts), "tables": list(probe.tables)}
-        synchronized = sync_layers(probe.model)
-        start["local_norms"] = [name for name, each in probe.batch_norms.items() if each not in synchronized]
-        self._stepper.statistics.is_enabled = False  # The first reference computes only worker 0's batches.
-        if self._is_neutral:
-            probe.neutralize()
-        probe.on_gradient(self._on_gradient)
-        self._stepper.observers.append(self._before_exchange)
-        self._optimizers = [each for each in prepared if is_optimizer(each)]
-        self._hooks = [each.register_step_post_hook(self._after_step) for each in self._optimizers]
-        if (loader := self._context.loader) is not None:
-            loader.observers.append(self._on_batch)
-            with contextlib.suppress(TypeError):  # no len()
-                start["length"] = len(loader.source)
-        self._trace.write("start", 0, start | {"random": rng_state.states(), "is_library": self._context.in_lockstep})
-        self._write_weights(0)
-        return prepared
+    @abstractmethod
+    def worker(self) -> Any:
+        """Return what `paceline.join()` gives the program."""
 
-    def _apply_batch_size(self, loader: Any) -> Any:
-        """Record the batch size of a library's loader, which `prepare` never sees."""
-        loader = Worker.apply_batch_size(self._worker, loader)
-        self._trace.write("loader", 0, {"batch_size": batch_size_of(loader)})
-        return loader
+    @abstractmethod
+    def _is_recorded(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer is the program's."""
 
-    def _all_gather(self, name: str, *args: Any, **kwargs: Any) -> dict[int, Any]:
-        values = Worker.all_gather(self._worker, name, *args, **kwargs)
-        self._calls[-1].gathered.append([name, to_plain(values)])
-        return values
+    @abstractmethod
+    def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
+        """Record those of the stepped parameters, given by key, that this process holds, and their layers' buffers."""
 
-    def _on_batch(self, batch: Any) -> None:
-        call = self._calls[-1]
-        number = self._context.in_flight.history.pass_index
+    @abstractmethod
+    def _deliver(self, record: StepRecord) -> None:
+        """Complete and store a record that describes only this process."""
+
+    def _before_update(self, parameters: dict[str, Tensor]) -> None:
+        """Is called before each step of the program's optimizers."""
+        return
+
+    def add_loss(self, loss: Tensor) -> None:
+        """Keep a loss until the step ends. Reading it now would make machines wait for each other."""
+        self._losses.append(loss.detach().clone())
+
+    def end(self) -> NoReturn:
+        """Have the command killed with all of its processes. An exception would run its `finally` blocks."""
         try:
-            call.batches.append({"data": to_plain(batch), "pass": number, "random": rng_state.states()})
-        except NotComparable as reason:
-            call.obstacle = str(reason)
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(OSError, ValueError):
+                    stream.flush()
+            self._channel.refuse(ENDED, "")
+            time.sleep(KILLED_WITHIN_S)
+        finally:
+            os._exit(1)
 
-    def _on_gradient(self, name: str, gradient: Tensor) -> Tensor:
-        arrivals, self._has_backward = self._calls[-1].arrivals, True
-        arrivals[name] = arrivals.get(name, 0) + 1
-        if self._with_gradients:
-            self._gradients[-1]["dense"].setdefault(name, []).append(gradient.detach().to_dense().to("cpu", copy=True))
-        return gradient
+    # PyTorch's calls --------------------------------------------------------------------------------------------------
 
-    def _before_exchange(self, optimizer_index: int, weight: float, skipped: bool) -> None:
-        call = self._calls[-1]
-        window, optimizer = self._stepper.windows[optimizer_index], self._optimizers[optimizer_index]
-        call.optimizer, call.weight, call.settings = optimizer_index, weight, self._probe.settings(optimizer_index)
-        call.clips = window.max_norm is not None or window.max_value is not None
-        if skipped:
-            call.obstacle = "a GradScaler skipped a step, which each worker decides alone; try a lower init_scale"
-        if not self._has_backward and any(each.grad is not None for each in self._probe.parameters.values()):
-            call.obstacle = "the gradients do not come from backward(), as with Keras or torch.autograd.grad"
-        is_plain = (
-            not (call.clips or hasattr(optimizer, "found_inf"))
-            and self._stepper.is_last_micro_batch
-            and not optimizer_index
-        )
-        if self._probe.tables and not is_plain:
-            call.obstacle = "plain PyTorch cannot clip, scale, accumulate or alternate the gradients of sparse tables"
-        if self._with_gradients:
-            self._gradients[-1]["rows"] = {name: to_plain(t._gradients) for name, t in self._probe.tables.items()}  # noqa: SLF001
-        # The script's hooks may edit weights.
-        step_post_hooks(optimizer).move_to_end(self._hooks[optimizer_index].id)
-        self._version = self._worker.version
-        if self._stepper.is_last_micro_batch and 0 < self._suspend_at <= self._version + 1:
-            self._suspend_at = 0
-            self._context.client.suspend()  # It arrives before the gradient, so the saved step never varies.
+    def _build_optimizer(self, plain: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        plain(*args, **kwargs)
+        if not self._is_training:  # The model exists now, and has not trained yet.
+            self._dropout.clear_probabilities()
+        if self._is_noise_due:  # Any earlier, the initial weights and generated data would be constant too.
+            self._is_noise_due = False
+            make_noise_constant()
 
-    def _after_step(self, *_: Any) -> None:
-        if self._stepper.is_last_micro_batch:
-            self._context.exchange.wait()
-            step, self._attempts = self._worker.version, self._attempts + 1
-            if step == self._version:
-                self._calls[-1].obstacle = self._calls[-1].obstacle or "a step made no update"
-            elif step <= self._steps:
-                self._write_weights(step)
-                self._trace.write("gradients", step, self._gradients)
-                self._trace.write("calls", step, [vars(call) for call in self._calls])
-                self._calls, self._gradients = [], []
-            if step >= self._steps or self._attempts > 10 * self._steps:
-                raise Stopped
-        self._calls.append(Call())
-        self._gradients.append({"dense": {}, "rows": {}})
+    def _run_backward(self, plain: Callable[..., None], loss: Tensor, /, *args: Any, **kwargs: Any) -> None:
+        if self._is_in_backward:  # A tensor subclass calls the method again.
+            return plain(loss, *args, **kwargs)
+        self._is_in_backward = True
+        try:
+            plain(loss, *args, **kwargs)
+        finally:
+            self._is_in_backward = False
+        gradient = args[0] if args else kwargs.get("gradient")
+        if gradient is None:
+            self.add_loss(loss)
+        return None
 
-    def _write_weights(self, step: int) -> None:
-        if self._worker.rank == 0:
-            self._trace.write("weights", step, self._probe.weights())
+    def _read_batch(self, plain: Callable[..., Any], iterator: Any, /) -> Any:
+        batch = plain(iterator)
+        digest = xxhash.xxh32()
+        for tensor in trees.dense_tensors(batch):
+            if tensor.is_cpu and type(tensor) is Tensor:
+                digest.update(_sample(tensor))
+        self._batches.append(digest.intdigest())
+        return batch
+
+    def _on_step_begin(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._is_recorded(optimizer):
+            self._open_steps += 1  # An optimizer may step another one, or call its base class.
+            if self._open_steps == 1:
+                self._before_update(self._parameters_of(optimizer))
+
+    def _on_step_end(self, optimizer: Optimizer, *_: Any) -> None:
+        if not self._is_recorded(optimizer):
+            return
+        self._open_steps -= 1
+        if self._open_steps:
+            return
+        losses = [float(each) for each in self._losses]
+        norms = [float(each) for each in self._norms]
+        self._losses.clear()
+        self._norms.clear()
+        if not getattr(optimizer, "found_inf", False):
+            self._record(optimizer, losses, norms)
+
+    def _record(self, optimizer: Optimizer, losses: list[float], norms: list[float]) -> None:
+        if torch.accelerator.is_available():
+            torch.accelerator.synchronize()
+        seconds = time.perf_counter() - self._began_s
+        self.step += 1
+        own = MachineRecord(self._tensors(self._parameters_of(optimizer)), losses, norms)
+        record = StepRecord(self.step, [own], seconds, _random_hashes(), self._batches)
+        record.has_dropout = self._dropout.was_used
+        self._batches = []
+        self._deliver(record)
+        if self.step >= self._plan.last_step:
+            self.end()
+        self._began_s = time.perf_counter()
+
+    def _parameters_of(self, optimizer: Optimizer) -> dict[str, Tensor]:
+        if optimizer not in self._optimizers:
+            self._optimizers.append(optimizer)
+        number = self._optimizers.index(optimizer)
+        parameters = [each for group in optimizer.param_groups for each in group["params"]]
+        return {f"{number}.{index}": each for index, each in enumerate(parameters) if each.requires_grad}
+
+    @property
+    def _folder(self) -> Path:
+        return Path(self._plan.folder)
+
+
+def surround(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Replace a function or method by `around`, which gets the plain one and its arguments."""
+    plain = getattr(owner, name)
+
+    @functools.wraps(plain)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return around(plain, *args, **kwargs)
+
+    setattr(owner, name, call)
+
+
+def layer_buffers(module: nn.Module, keys: dict[int, str]) -> Iterator[tuple[str, str, Tensor]]:
+    """Yield the key, attribute and value of a trained layer's persistent buffers. `keys` is by a parameter's id."""
+    if key := next((keys[id(each)] for each in own_parameters(module).values() if id(each) in keys), None):
+        for name, buffer in own_buffers(module).items():
+            if buffer is not None and buffer.is_floating_point() and name not in non_persistent_buffers(module):
+                yield f"{key}.{name}", name, buffer
+
+
+def record_tensor(key: str, name: str, value: Tensor, gradient: Tensor | None) -> TensorRecord:
+    """Reduce a tensor and its gradient to a few numbers each."""
+    rounding = torch.finfo(value.dtype).eps if value.is_floating_point() else 0.0
+    record = TensorRecord(key, name, max(rounding, torch.finfo(torch.float32).eps), _sample(value))
+    if gradient is not None:
+        record.gradient = _sample(gradient)
+        record.sketch = _sketch(gradient)
+    return record
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    dense = tensor.detach().to_dense()
+    return (torch.view_as_real(dense.resolve_conj()) if dense.is_complex() else dense).reshape(-1)
+
+
+def _as_bytes(values: Tensor) -> bytes:
+    return values.to("cpu", torch.float32).numpy().tobytes()
+
+
+def _sample(tensor: Tensor) -> bytes:
+    values = _flat(tensor)
+    if len(values) > SAMPLE_SIZE:
+        indices = np.random.RandomState(0).randint(len(values), size=SAMPLE_SIZE)
+        values = values[torch.from_numpy(indices).to(values.device)]
+    return _as_bytes(values)
+
+
+def _sketch(tensor: Tensor) -> bytes:
+    """Lay the elements out in rows, and add the rows with random signs. A sample would miss an embedding's few rows."""
+    values = _flat(tensor)
+    if len(values) <= SAMPLE_SIZE:
+        return _as_bytes(values)
+    draws = np.random.RandomState(0)
+    total = torch.zeros(SAMPLE_SIZE, dtype=torch.float32, device=values.device)
+    for piece in values.split(SKETCH_ROWS * SAMPLE_SIZE):
+        count = math.ceil(len(piece) / SAMPLE_SIZE)
+        rows = nn.functional.pad(piece.float(), (0, count * SAMPLE_SIZE - len(piece))).view(count, SAMPLE_SIZE)
+        signs = torch.from_numpy(draws.choice([-1.0, 1.0], (count, 1))).to(rows)
+        total += (rows * signs).sum(0)
+    return _as_bytes(total)
+
+
+def _random_hashes() -> dict[str, int]:
+    numpy_state: Any = np.random.get_state(legacy=False)
+    states = {
+        "PyTorch": torch.get_rng_state().numpy().tobytes(),
+        "NumPy": b"".join(np.asarray(each).astype(str).tobytes() for each in numpy_state["state"].values()),
+        "`random`": repr(random.getstate()).encode(),
+    }
+    if (device := torch.accelerator.current_accelerator(check_available=True)) is not None:
+        states["the device"] = torch.get_device_module(device).get_rng_state().numpy().tobytes()
+    return {name: xxhash.xxh32_intdigest(state) for name, state in states.items()}

@@ -38,14 +38,14 @@ def check(
         fix = "check on this machine without --hosts, or add --listen and use `paceline join` on the others"
         raise JobError(f"hosts = {','.join(job.hosts)}, but `paceline check` starts no machines over ssh", fix)
     if target and job.machines == 1 and not job.command:
-        from paceline.check import runner
+        from paceline.check import function_runner as runner
 
         with Console(stderr=True).status("checking"):
             report = runner.check(job, steps)
         print(report.to_json() if json_ else report)
         return report.exit_code
 
-    from paceline.check.command.runner import check_command
+    from paceline.check.runner import check_command
 
     report, path = check_command(_with_command(job), steps, wait_s, _showing, _print_join_command)
     print(report.to_json() if json_ else report, flush=True)

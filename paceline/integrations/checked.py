@@ -5,7 +5,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from paceline.check.command import program_side
+from paceline.check import program_side
 
 HUB_WRITES = (
     "create_branch", "create_commit", "create_tag", "delete_branch", "delete_file", "delete_folder", "delete_repo",

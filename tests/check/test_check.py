@@ -9,8 +9,8 @@ import torch
 
 from paceline import cli
 from paceline.check.batches import concatenate
+from paceline.check.function_runner import check
 from paceline.check.report import NotComparable, Report
-from paceline.check.runner import check
 from paceline.errors import JobError
 from paceline.job import job
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.check.command.comparison import Comparison
-from paceline.check.command.recorder import record_tensor
-from paceline.check.command.records import MachineRecord, StepRecord
-from paceline.check.command.report import CommandReport
-from paceline.check.command.runner import _Check
+from paceline.check.command_report import CommandReport
+from paceline.check.comparison import Comparison
+from paceline.check.recorder import record_tensor
+from paceline.check.records import MachineRecord, StepRecord
 from paceline.check.report import Finding
+from paceline.check.runner import _Check
 from paceline.cli.entry_point import run as run_cli
 from tests.scripts import checked_command
 from tests.support.deployment import wait_for

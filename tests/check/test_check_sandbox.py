@@ -6,12 +6,12 @@ import textwrap
 
 import pytest
 
-from paceline.check.command.sandbox import sandbox_folder
+from paceline.check.sandbox import sandbox_folder
 
 PRELUDE = """
 import os, shutil, sqlite3, sys, tempfile
 from pathlib import Path
-from paceline.check.command.sandbox import Sandbox
+from paceline.check.sandbox import Sandbox
 
 sandbox = Sandbox(sys.argv[1], [])
 sandbox.install()

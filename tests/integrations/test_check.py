@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paceline.check.runner import check
+from paceline.check.function_runner import check
 from paceline.job import job
 
 SCRIPT = f"{Path(__file__).with_name('scripts.py')}:train"

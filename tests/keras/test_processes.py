@@ -4,7 +4,7 @@ import numpy as np
 
 import paceline
 from examples import keras_digits
-from paceline.check.runner import check
+from paceline.check.function_runner import check
 from paceline.integrations.keras import load_weights
 from tests.keras.models import X, Y, build, train_killed, train_mixed
 

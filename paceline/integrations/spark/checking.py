@@ -51,7 +51,7 @@ def check(
     selected = tensor_rows(dataframe)
 
     from paceline import job as jobs
-    from paceline.check import runner
+    from paceline.check import function_runner as runner
     from paceline.integrations.spark.task import spill
 
     sample = selected.limit(rows).toArrow()

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from paceline import job as jobs
-from paceline.check.command import program_side
+from paceline.check import program_side
 from paceline.client.interrupts import Interrupts
 from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended, WayTooLarge, WrongWay
 from paceline.launching.cluster import invitation, launcher_environment

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline import job as jobs
-from paceline.check.command.joining import join_check
+from paceline.check.joining import join_check
 from paceline.client.join_handshake import find_leader
 from paceline.errors import JobError, PacelineError
 from paceline.job import Job

@@ -173,7 +173,7 @@ def _start(folder: str) -> None:
 def _start_check(watcher: ImportWatcher) -> bool:
     """Prepare the process for `paceline check`, and return whether it trains without paceline."""
     try:
-        program_side = importlib.import_module("paceline.check.command.program_side")
+        program_side = importlib.import_module("paceline.check.program_side")
         checked = importlib.import_module("paceline.integrations.checked")
     except (ImportError, SyntaxError):  # `on_torch` reports that.
         return False

@@ -8,8 +8,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.check.command.program_side import SANDBOX
-from paceline.check.command.sandbox import sandbox_folder
+from paceline.check.program_side import SANDBOX
+from paceline.check.sandbox import sandbox_folder
 from paceline.client.join_handshake import find_leader
 from paceline.client.reconnection import UNREACHABLE
 from paceline.errors import Interrupted, PacelineError

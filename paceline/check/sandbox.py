@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from paceline.check.command.file_links import restoring_deleted_files
+from paceline.check.kept_files import restoring_deleted_files
 from paceline.launching.program.files import patching
 from paceline.launching.program.files.patching import Entries, Function, Patches
 from paceline.launching.program.files.place import is_inside

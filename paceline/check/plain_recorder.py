@@ -11,10 +11,10 @@ from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 
 from paceline import job as jobs
-from paceline.check.command import dropout
-from paceline.check.command.outside_effects import before_outside_effect
-from paceline.check.command.recorder import Recorder, layer_buffers, record_tensor, surround
-from paceline.check.command.records import CUT_SHORT, StepRecord, TensorRecord
+from paceline.check import dropout
+from paceline.check.outside_effects import before_outside_effect
+from paceline.check.recorder import Recorder, layer_buffers, record_tensor, surround
+from paceline.check.records import CUT_SHORT, StepRecord, TensorRecord
 from paceline.launching.program.channel import Channel
 from paceline.launching.program.check_plan import CheckPlan
 from paceline.utils.torch_private import ConvolutionBase, own_parameters

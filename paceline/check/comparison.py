@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from paceline.check.command.records import StepRecord, TensorRecord
+from paceline.check.records import StepRecord, TensorRecord
 from paceline.check.report import Finding
 
 Vector = NDArray[np.float64]

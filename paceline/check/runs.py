@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 
 from paceline import job as jobs
-from paceline.check.command import records
-from paceline.check.command.program_side import SANDBOX
-from paceline.check.command.records import StepRecord
-from paceline.check.command.sandbox import sandbox_folder
+from paceline.check import records
+from paceline.check.program_side import SANDBOX
+from paceline.check.records import StepRecord
+from paceline.check.sandbox import sandbox_folder
 from paceline.errors import Interrupted, PacelineError, StopRequested, Suspended
 from paceline.job import Job
 from paceline.launching.cluster import credentials

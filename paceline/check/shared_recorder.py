@@ -17,9 +17,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from paceline import __version__
-from paceline.check.command.outside_effects import before_outside_effect
-from paceline.check.command.recorder import Recorder, layer_buffers, record_tensor, surround
-from paceline.check.command.records import MachineRecord, StepRecord, TensorRecord
+from paceline.check.outside_effects import before_outside_effect
+from paceline.check.recorder import Recorder, layer_buffers, record_tensor, surround
+from paceline.check.records import MachineRecord, StepRecord, TensorRecord
 from paceline.errors import PacelineError
 from paceline.launching.program.channel import Channel
 from paceline.launching.program.check_plan import KEY, CheckPlan

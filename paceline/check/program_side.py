@@ -7,11 +7,11 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from paceline.check.command.sandbox import NATIVE_WRITERS, Sandbox
+from paceline.check.sandbox import NATIVE_WRITERS, Sandbox
 from paceline.launching.program.channel import Channel
 
 if TYPE_CHECKING:
-    from paceline.check.command.recorder import Recorder
+    from paceline.check.recorder import Recorder
 
 SANDBOX = "sandbox"
 """The sandboxes' folder within the plan's."""
@@ -52,8 +52,8 @@ def _patch_library(sandbox: Sandbox, name: str, _module: object) -> None:
 
 
 def _start_recorder(channel: Channel) -> None:
-    from paceline.check.command.plain_recorder import PlainRecorder
-    from paceline.check.command.shared_recorder import SharedRecorder
+    from paceline.check.plain_recorder import PlainRecorder
+    from paceline.check.shared_recorder import SharedRecorder
 
     global recorder
     plan = channel.assignment.check
