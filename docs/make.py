@@ -200,8 +200,7 @@ def job_page() -> Iterator[str]:
     def row(key: str) -> tuple[str, str, str]:
         choices = ", ".join(f"`{choice}`" for choice in get_args(types[key]) if get_origin(types[key]) is Literal)
         default = tomlkit.item(defaults[key]).as_string() or "{}"
-        name = jobs.DOCUMENTED_NAMES.get(key, key)
-        return f"`{name}`", f"`{default}`", descriptions[key] + (f" Choices: {choices}." if choices else "")
+        return f"`{key}`", f"`{default}`", descriptions[key] + (f" Choices: {choices}." if choices else "")
 
     for title, keys in {**settings_help.GROUPS, "Other keys": ungrouped}.items():
         if keys:

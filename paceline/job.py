@@ -24,13 +24,8 @@ from paceline.costs.units import Seconds
 from paceline.errors import JobError, SettingWarning, nearest
 from paceline.links.emulation import NetworkSpec
 from paceline.policies import BSP, Policy
+from paceline.store import migration
 from paceline.utils.user_input import canonical, parse_nested, read_toml
-
-DOCUMENTED_NAMES = {"on_loss": "on_failure"}
-"""Settings whose stored name differs from the documented one. Both are accepted everywhere."""
-
-DELETED_KEYS = {"main_process": "code under is_main_process always runs on one machine"}
-"""The settings that a release has stored and that no longer exist, each with the reason."""
 
 _DEFAULT_POLICY = BSP()  # Its identity tells an omitted `when` from an explicit "bsp".
 
@@ -49,24 +44,18 @@ _NAMES_SAVE_EVERY = "_names_save_every"
 MIN_AUTO_SAVE_S = 60.0
 """The shortest interval of `save_every = "auto"`."""
 
-_FIRST_RELEASE_ORDER = (
-    "script when workers via servers assignment accumulate seed on_loss on_nan slow lease_s start_s piece_bytes link "
-    "link_bits_per_s lanes overlap host port threads name runs args"
-)
-
 TEXT_KEYS = ("workers", "hosts", "env")
 """On the command line, these are text although their type is not."""
 
 
-def _accepting_aliases(cls: Any) -> Any:
-    """Let the constructor accept every spelling of its keys, and the first release's `Job(script, when, ...)`."""
+def _noting_given_keys(cls: Any) -> Any:
+    """Let the constructor accept every spelling of its keys, and note which of them it was given."""
     init = cls.__init__
 
     @functools.wraps(init)
     def wrapper(self: Any, /, *positional: Any, **keys: Any) -> None:
-        is_first_release = len(positional) > 1 and not isinstance(positional[1], list | tuple)
-        order = _FIRST_RELEASE_ORDER.split() if is_first_release else values.field_types(cls)
-        named, keys = dict(zip(order, positional, strict=False)), canonical_keys(keys)
+        named = dict(zip(values.field_types(cls), positional, strict=False))
+        keys = canonical_keys(keys)
         vars(self)[_NAMES_WORKERS] = "workers" in named | keys
         vars(self)[_NAMES_SEED] = "seed" in named | keys
         vars(self)[_NAMES_SAVE_EVERY] = "save_every" in keys
@@ -80,7 +69,7 @@ def _accepting_aliases(cls: Any) -> Any:
     return cls
 
 
-@_accepting_aliases
+@_noting_given_keys
 @dataclass(frozen=True)
 class Job:
     """All settings of a run. Each field is also a keyword of `launch`, a command-line flag and a key of a job file.
@@ -134,10 +123,10 @@ class Job:
     seed: int = 0
     """Seeds a script that sets no seed itself. `paceline run` on `machines` draws a new one for each run by default.
     Several workers get their order of examples from it, and the random state `seed + rank`."""
-    on_loss: Literal["auto", "stop", "continue", "restart"] = "auto"
+    on_failure: Literal["auto", "stop", "continue", "restart"] = "auto"
     """What happens when a worker fails: "stop" the run, "continue" with the others, or "restart" it (in a served run,
     admit a replacement). "restart" also resumes from the last checkpoint when a server fails. "auto" means "restart"
-    for joinable runs and with `replicas`, and otherwise "stop". Also accepted as `on_loss`."""
+    for joinable runs and with `replicas`, and otherwise "stop"."""
     on_nan: Literal["stop", "skip"] = "stop"
     """What happens when a gradient is not finite: "stop" the run, or "skip" that gradient."""
     slow: dict[int, float] = field(default_factory=dict)
@@ -271,7 +260,7 @@ class Job:
             fields["fewest_machines"] = fewest if fewest < most else 0
         for key, kind in values.field_types(Job).items():
             if kind is not Parallel:
-                fields[key] = values.convert(DOCUMENTED_NAMES.get(key, key), kind, fields[key])
+                fields[key] = values.convert(key, kind, fields[key])
         fields["parallel"] = parallelism.parse(self.parallel, self.machines)
         if self.machines > 1 and not fields[_NAMES_WORKERS]:
             fields["workers"] = 1
@@ -292,11 +281,6 @@ class Job:
         if given != used and not is_default:
             what = f'{key} = {given} has no effect with via = "{self.via}", which uses {key} = {used}'
             warnings.warn(f'{what}; leave {key} out, or use via = "servers"', SettingWarning, stacklevel=1)
-
-    @property
-    def on_failure(self) -> str:
-        """What happens when a process fails. Job files store it as `on_loss`."""
-        return self.on_loss
 
     @property
     def interval(self) -> Every:
@@ -440,7 +424,7 @@ class Job:
     @property
     def when_lost(self) -> str:
         """`on_failure` with "auto" resolved: "stop", "continue" or "restart"."""
-        return ("restart" if self.is_open or self.replicas else "stop") if self.on_loss == "auto" else self.on_loss
+        return ("restart" if self.is_open or self.replicas else "stop") if self.on_failure == "auto" else self.on_failure
 
     @property
     def restarts_servers(self) -> bool:
@@ -450,15 +434,12 @@ class Job:
     @property
     def restarts_for_memory(self) -> bool:
         """Whether the run starts again in a smaller way when its first step runs out of memory."""
-        return self.chooses_split and self.on_loss != "stop"
+        return self.chooses_split and self.on_failure != "stop"
 
     @property
     def dealing(self) -> str:
         """The assignment with "auto" resolved: "dynamic" or "fixed"."""
         return self.when.assignment if self.assignment == "auto" else self.assignment
-
-    # Released names.
-    cadence, steps_alone, places, comes_back = interval, uses_local_steps, max_workers, restarts_servers
 
 
 def shown(value: Any) -> str:
@@ -469,7 +450,7 @@ def shown(value: Any) -> str:
 
 
 def canonical_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings under their stored names. Raises JobError if two spellings of a key disagree."""
+    """Return the settings under their field names. Raises JobError if two spellings of a key disagree."""
     result: dict[str, Any] = {}
     for typed, value in settings.items():
         if (key := _canonical_key(typed)) in result and result[key] != value:
@@ -480,7 +461,7 @@ def canonical_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 @functools.cache
 def _canonical_key(key: str) -> str:
-    return canonical(key, [*values.field_types(Job), "preset"], {new: old for old, new in DOCUMENTED_NAMES.items()})
+    return canonical(key, [*values.field_types(Job), "preset"], {"on_loss": "on_failure"})
 
 
 def is_parallel_key(key: str) -> bool:
@@ -507,11 +488,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         earlier = parallelism.given_settings(changes.get("parallel", (base or Job()).parallel))
         changes["parallel"] = earlier | parallelism.given_settings(split)
     for key in changes:
-        if key in DELETED_KEYS:
-            raise JobError(f"the setting {key} no longer exists, because {DELETED_KEYS[key]}", "leave it out")
         if key not in names:
-            known = [DOCUMENTED_NAMES.get(name, name) for name in (*names, *values.field_types(Parallel))]
-            raise JobError(f"unknown setting {key!r}", nearest(key, known))
+            raise JobError(f"unknown setting {key!r}", nearest(key, [*names, *values.field_types(Parallel)]))
     if "machines" in changes:  # A fixed number replaces a range.
         changes.setdefault("fewest_machines", 0)
     base = base or Job()
@@ -545,7 +523,10 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     Raises:
         JobError: The file is unreadable or invalid, or is a plan whose `not_yet` table lists unsupported features.
     """
-    table = canonical_keys(read_toml(path, "job file"))
+    table = read_toml(path, "job file")
+    if os.path.basename(path) == "job.toml" and Path(path).with_name("environment.json").exists():
+        table = migration.migrate_job(table)
+    table = canonical_keys(table)
     if isinstance(lacking := table.get("not_yet"), Mapping):
         parts, other = ", ".join(map(str, lacking.get("parts", []))), lacking.get("runs_in", "none")
         what = f"{os.fspath(path)} is a plan with {parts}: `paceline train` does not run that yet (runs in: {other})"
@@ -554,20 +535,7 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
     if script.endswith(".py") and not os.path.isabs(script):
         beside = os.path.join(os.path.dirname(os.path.abspath(path)), script)
         table["script"] = (beside if os.path.exists(beside) else script) + colon + function
-    is_stored = os.path.basename(path) == "job.toml" and Path(path).with_name("environment.json").exists()
-    if is_stored:
-        table.pop("accept_changes", None)  # It was meant for the changes of that time.
-        table = {key: value for key, value in table.items() if key not in DELETED_KEYS}
-    if is_stored and is_of_first_version(table):
-        table.setdefault("stop_s", "1 day")
-        if table.get("autotune") and table.get("assignment") == "auto":
-            table["assignment"] = "fixed"
     return job(**with_sets(table, sets))
-
-
-def is_of_first_version(stored: Mapping[str, Any]) -> bool:
-    """Return whether paceline 0.1.0 wrote this table. A run's `job.toml` has all the keys that its release knew."""
-    return "piece_bytes" in stored and "on_mismatch" not in stored
 
 
 def with_sets(table: dict[str, Any], sets: tuple[str, ...]) -> dict[str, Any]:

@@ -9,7 +9,6 @@ import pytest
 
 import paceline
 from paceline import cli, job
-from paceline.job import DOCUMENTED_NAMES
 from paceline.policies import REGISTRY
 from tests.support.models import logged
 from tests.support.said import warnings_in
@@ -105,7 +104,7 @@ def test_help_lists_every_setting_of_a_job(capsys: pytest.CaptureFixture[str]) -
     assert cli.run(["train", "--help"]) == 0
     shown = capsys.readouterr().out
     for name in job.Job.__dataclass_fields__:
-        assert f"--{DOCUMENTED_NAMES.get(name, name).replace('_', '-')}" in shown
+        assert f"--{name.replace('_', '-')}" in shown
 
 
 def test_simulate_and_policies_print_tables_and_json(capsys: pytest.CaptureFixture[str]) -> None:

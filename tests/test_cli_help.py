@@ -11,7 +11,7 @@ from rich.console import Console
 from paceline import cli
 from paceline.cli import settings_help
 from paceline.cli.entry_point import OWN_FLAGS, settings_as_sets
-from paceline.job import DOCUMENTED_NAMES, Job, job, with_sets
+from paceline.job import Job, job, with_sets
 from paceline.policies import REGISTRY
 
 
@@ -29,7 +29,7 @@ def help_of(width: int) -> dict[str, str]:
 def test_the_defaults_shown_are_the_defaults(width: int) -> None:
     found = help_of(width)
     assert sorted(found) == sorted(
-        DOCUMENTED_NAMES.get(field.name, field.name).replace("_", "-") for field in dataclasses.fields(Job)
+        field.name.replace("_", "-") for field in dataclasses.fields(Job)
     )
     given = [(flag, re.search(r"\[default: ([^]]+)\]", text)) for flag, text in found.items()]
     sets = tuple(f"{flag.replace('-', '_')}={default[1]}" for flag, default in given if default)
@@ -41,7 +41,7 @@ def test_every_choice_is_shown() -> None:
     found = help_of(100)
     kinds = {name: get_args(kind) for name, kind in get_type_hints(Job).items() if get_origin(kind) is Literal}
     for name, choices in {**kinds, "when": tuple(REGISTRY)}.items():
-        assert f"[choices: {', '.join(map(str, choices))}]" in found[DOCUMENTED_NAMES.get(name, name).replace("_", "-")]
+        assert f"[choices: {', '.join(map(str, choices))}]" in found[name.replace("_", "-")]
 
 
 @pytest.mark.parametrize("command", ["train", "compare"])

@@ -12,7 +12,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from paceline.job import DOCUMENTED_NAMES, Job
+from paceline.job import Job
 from paceline.job import shown as shown_value
 from paceline.policies import REGISTRY, Policy
 
@@ -31,7 +31,7 @@ GROUPS = {
     "Large models": ("machines", "fewest_machines", "parallel", "precision", "recompute"),
     "Programs written for torchrun": ("ddp", "max_restarts"),
     "Fault tolerance": (
-        "on_loss",
+        "on_failure",
         "on_nan",
         "on_mismatch",
         "save_every",
@@ -90,7 +90,7 @@ def shown() -> Group:
         rows.add_column(no_wrap=True)
         for name in names:
             flag = Text.assemble(
-                (f"--{DOCUMENTED_NAMES.get(name, name).replace('_', '-')}", "cyan"), FORMS.get(name, _form(types[name]))
+                (f"--{name.replace('_', '-')}", "cyan"), FORMS.get(name, _form(types[name]))
             )
             rows.add_row(flag, _described(docs.get(name, ""), _choices(types[name]), _default(fields[name])))
         panels.append(Panel(rows, title=f"Settings: {title}", title_align="left"))

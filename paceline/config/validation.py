@@ -55,10 +55,9 @@ def _check_ddp(job: Any) -> None:
     for each in dataclasses.fields(job):
         is_changed = getattr(job, each.name) != getattr(defaults, each.name)
         if is_changed and each.name not in (*DDP_SETTINGS, "most_workers"):
-            key = "on_failure" if each.name == "on_loss" else each.name
             others = ", ".join(DDP_SETTINGS[2:])
             fix = f"leave it out, because the program trains and saves by itself. These apply: {others}"
-            raise JobError(f"{key} has no meaning with ddp", fix)
+            raise JobError(f"{each.name} has no meaning with ddp", fix)
 
 
 def _check_ranges(job: Any) -> None:
@@ -110,8 +109,8 @@ def _check_range_of_machines(job: Any) -> None:
     if job.max_workers > 1:
         raise JobError(f"{what} with workers = {job.max_workers}", "give a range only to workers, or use one worker")
     needs_checkpoints = "the machines change through a checkpoint, so leave it out, or give one number of machines"
-    if job.on_loss in ("stop", "continue"):
-        raise JobError(f'{what} with on_failure = "{job.on_loss}"', needs_checkpoints)
+    if job.on_failure in ("stop", "continue"):
+        raise JobError(f'{what} with on_failure = "{job.on_failure}"', needs_checkpoints)
 
 
 def _check_local_sgd(job: Any) -> None:

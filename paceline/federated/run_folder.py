@@ -24,7 +24,7 @@ from paceline.federated.statistics import result as statistics
 from paceline.model.serialization.tensor_file import save_tensors
 from paceline.model.serialization.weights_file import encode_header, load_weights
 from paceline.monitor.trackers.process import tracking
-from paceline.store import folder_lock
+from paceline.store import folder_lock, migration
 from paceline.store.events.event_log import EventLog
 from paceline.utils.atomic_files import atomic_write, sync
 from paceline.utils.log import notice
@@ -38,12 +38,6 @@ WEIGHTS = "model.safetensors"
 BEST = "best.safetensors"
 ADAPTERS = {WEIGHTS: "adapter", BEST: "best-adapter"}
 SIMULATION = "simulation.json"
-
-EARLIER_BEHAVIOUR: dict[str, dict[str, Any]] = {
-    "max_attempts": {"same_script": False, "on_void": "skip", "dirichlet": "sequential"},
-    "on_void": {"on_void": "pause"},
-}
-"""The settings that reproduce each earlier release, oldest first, by a key that its `federation.toml` lacks."""
 
 
 class RunFolder(Journal):
@@ -153,8 +147,7 @@ class RunFolder(Journal):
 def stored_settings(folder: Path) -> Settings:
     """Return the settings with which a run resumes as its release meant it. Raises JobError."""
     table = read_toml(folder / SETTINGS, "federation file")
-    earlier = next((changes for key, changes in EARLIER_BEHAVIOUR.items() if key not in table), {})
-    return Settings.load(folder / SETTINGS, **{key: value for key, value in earlier.items() if key not in table})
+    return Settings.load(folder / SETTINGS, **migration.federation_changes(table))
 
 
 def _make_folder(settings: Settings) -> Path:

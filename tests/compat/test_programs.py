@@ -143,7 +143,7 @@ def test_what_datasets_store_is_compared_without_reading_them(wrap: Any) -> None
 
 def test_on_failure_continue_starts_without_a_worker_that_has_failed() -> None:
     served = Served(workers=3)
-    served.run.on_loss = "continue"
+    served.run.on_failure = "continue"
     served.register(0)
     served.send(1, m.Failed("TrainError", "no such file", ""))
     assert served.run.phase == "gathering"

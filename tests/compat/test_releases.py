@@ -22,11 +22,6 @@ each_with_machines = pytest.mark.parametrize("release", record.WITH_MACHINES)
 each_with_hosts = pytest.mark.parametrize("release", record.WITH_HOSTS)
 
 
-def test_job_accepts_the_positional_order_of_both_releases():
-    expected = paceline.Job(script="a.py:f", when="asp", workers=3)
-    assert paceline.Job("a.py:f", paceline.ASP(), 3) == paceline.Job("a.py:f", [], paceline.ASP(), 3) == expected
-
-
 @each_release
 def test_a_finished_run_opens_whole(release, tmp_path):
     runs = record.unpack(release, "runs", tmp_path)

@@ -54,12 +54,10 @@ def test_a_minus_sign_is_not_a_hyphen():
         job(replicas="-1")
 
 
-def test_on_failure_and_on_loss_are_one_setting(tmp_path):
-    first = Job(on_failure="continue")
-    assert first == job(on_loss="continue")
-    assert dataclasses.replace(first, on_loss="stop").on_failure == job(first, on_failure="stop").on_loss == "stop"
-    (tmp_path / "job.toml").write_text(to_toml(first))
-    assert load(tmp_path / "job.toml", ("on_failure=restart",)).on_failure == "restart"
+def test_a_job_stores_on_failure_and_takes_its_stored_name():
+    job_file = to_toml(job(on_loss="continue"))
+    assert 'on_failure = "continue"' in job_file
+    assert "on_loss" not in job_file
     with pytest.raises(JobError, match="give it once"):
         job(on_loss="stop", on_failure="restart")
 

@@ -234,7 +234,7 @@ def test_processes_with_a_device_each(tmp_path: Path, via: str) -> None:
 
 @pytest.mark.parametrize("via", ["servers", "allreduce"])
 def test_device_training_continues_after_a_worker_fails(tmp_path: Path, via: str) -> None:
-    run = paceline.launch(lose_one, workers=3, via=via, on_loss="continue", runs=str(tmp_path), progress=False)
+    run = paceline.launch(lose_one, workers=3, via=via, on_failure="continue", runs=str(tmp_path), progress=False)
     epochs = [event for event in read(run.folder / "events" / "server-0.jsonl") if event["kind"] == "epoch"]
     assert [(epoch["examples"], epoch["used"]) for epoch in epochs] == [(60, 60)]
     assert all(value.isfinite().all() for value in run.weights().values())

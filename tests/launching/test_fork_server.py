@@ -96,7 +96,7 @@ def test_the_fork_server_outlives_the_thread_that_started_it_and_a_run_ends_with
 
 def test_lost_workers_are_forked_again(tmp_path: Path) -> None:
     args = {"marker": str(tmp_path / "died")}
-    run = paceline.launch(trains.die, **settings(tmp_path, workers=3, when="ssp:2", on_loss="restart", args=args))
+    run = paceline.launch(trains.die, **settings(tmp_path, workers=3, when="ssp:2", on_failure="restart", args=args))
     spawned = [e for e in read(run.folder / "events" / "launcher.jsonl") if e["kind"] == "spawn"]
     assert [e["name"] for e in spawned].count("worker-1") == 2
 

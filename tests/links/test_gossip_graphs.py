@@ -132,16 +132,16 @@ def test_invalid_gossip_settings_raise(given_settings: dict[str, object], messag
     workers=st.integers(1, 5),
     examples=st.integers(1, 14),
     epochs=st.integers(1, 3),
-    on_loss=st.sampled_from(["continue", "restart"]),
+    on_failure=st.sampled_from(["continue", "restart"]),
     graph=st.sampled_from(["ring", "exponential", "complete", "random"]),
     faults=st.sampled_from([0.0, 0.02, 0.1]),
     rng=st.randoms(use_true_random=False),
 )
 def test_any_schedule(
-    workers: int, examples: int, epochs: int, on_loss: str, graph: str, faults: float, rng: random.Random
+    workers: int, examples: int, epochs: int, on_failure: str, graph: str, faults: float, rng: random.Random
 ) -> None:
     """Nobody waits for ever, and every batch is used once."""
-    world = World(workers, examples, epochs, on_loss, parse(graph), rng.randrange)
+    world = World(workers, examples, epochs, on_failure, parse(graph), rng.randrange)
     while world.end is None:
         mortal = world.mortal()
         absent = [rank for rank in range(workers + 1) if rank not in world.workers]
@@ -153,7 +153,7 @@ def test_any_schedule(
             rng.choice(moves)()
         else:
             assert absent, f"they wait for ever: {world.workers}, {world.coordinator.run.training}"
-            assert on_loss == "restart", f"they wait for ever: {world.workers}, {world.coordinator.run.training}"
+            assert on_failure == "restart", f"they wait for ever: {world.workers}, {world.coordinator.run.training}"
             world.join(rng.choice(absent))
     assert world.end == EndRun()
     assert world.saved is not None

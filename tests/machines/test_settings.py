@@ -60,7 +60,7 @@ NEED_WORKERS = [
     ("merge", {"merge": "radial"}),
     ("via", {"via": "allreduce"}),
     ("scheduler_steps", {"scheduler_steps": "per_worker"}),
-    ("on_loss", {"on_failure": "continue"}),
+    ("on_failure", {"on_failure": "continue"}),
     ("servers.count", {"servers": 2}),
     ("piece_bytes", {"piece_bytes": 1000}),
     ("lanes", {"link": "tcp", "lanes": 2}),
@@ -103,7 +103,7 @@ SEEN_ELSEWHERE = {
     "listen": "machines.test_training:test_two_hosts_equal_one_process_with_one_open_port",
     "tls": "machines.test_training:test_two_hosts_equal_one_process_with_one_open_port",
     "codec": "machines.test_pipeline:test_int8_compresses_training_but_not_evaluation",
-    "on_loss": "machines.test_recovery:test_launched_machines_restart_from_a_checkpoint_when_one_is_killed",
+    "on_failure": "machines.test_recovery:test_launched_machines_restart_from_a_checkpoint_when_one_is_killed",
     "reconnect_s": "machines.test_recovery:test_losing_a_machine_without_checkpoints_says_how_to_survive_it",
     "lease_s": "machines.test_hub:test_a_launched_machine_pauses_the_run_if_it_hangs_but_not_if_it_dies",
     "on_mismatch": "machines.test_joining:test_a_machine_with_other_data_or_code_is_refused_alone",
@@ -148,7 +148,7 @@ def test_a_setting_without_meaning_is_refused(key, settings):
 
 @pytest.mark.parametrize(("key", "settings"), NEED_WORKERS)
 def test_a_setting_of_workers_is_refused_with_their_command(key, settings, tmp_path):
-    name = jobs.DOCUMENTED_NAMES.get(key, key.removesuffix(".count").removeprefix("parallel."))
+    name = key.removesuffix(".count").removeprefix("parallel.")
     with pytest.raises(JobError, match=f"{name} = .* workers") as raised:
         paceline.launch(script.train, machines=2, runs=str(tmp_path), **settings)
     assert "--workers 2 " in raised.value.fix

@@ -106,7 +106,7 @@ def test_a_worker_joining_mid_epoch_gets_batches(seed: int) -> None:
 
 
 def test_interrupting_a_run_without_workers_writes_a_checkpoint() -> None:
-    world = World(Setting(BSP(), workers=2, servers=2, examples=40, guests=True, on_loss="restart"))
+    world = World(Setting(BSP(), workers=2, servers=2, examples=40, guests=True, on_failure="restart"))
     while world.coordinator.run.versions != (3,):
         if world.busy():
             world.deliver(world.busy()[0])

@@ -19,9 +19,9 @@ from tests.support.allreduce_world import World
 from tests.support.protocol_world import SPEC
 
 
-def play(workers: int, examples: int, epochs: int, on_loss: str, faults: float, rng: random.Random) -> World:
+def play(workers: int, examples: int, epochs: int, on_failure: str, faults: float, rng: random.Random) -> World:
     """Make random moves until the run ends."""
-    world = World(workers, examples, epochs, on_loss, rng.randrange)
+    world = World(workers, examples, epochs, on_failure, rng.randrange)
     for _ in range(20_000):
         if world.end is not None:
             return world
@@ -33,7 +33,7 @@ def play(workers: int, examples: int, epochs: int, on_loss: str, faults: float, 
             world.join(rng.choice(absent))
         elif moves := world.moves():
             rng.choice(moves)()
-        elif absent and on_loss == "restart":
+        elif absent and on_failure == "restart":
             world.join(rng.choice(absent))
         else:
             doing = {w.rank: (w.doing, w.sum) for w in world.workers.values()}
@@ -46,14 +46,14 @@ def play(workers: int, examples: int, epochs: int, on_loss: str, faults: float, 
     workers=st.integers(1, 4),
     examples=st.integers(1, 12),
     epochs=st.integers(1, 3),
-    on_loss=st.sampled_from(["continue", "restart"]),
+    on_failure=st.sampled_from(["continue", "restart"]),
     faults=st.sampled_from([0.0, 0.02, 0.1]),
     rng=st.randoms(use_true_random=True),
 )
 def test_any_schedule(
-    workers: int, examples: int, epochs: int, on_loss: str, faults: float, rng: random.Random
+    workers: int, examples: int, epochs: int, on_failure: str, faults: float, rng: random.Random
 ) -> None:
-    world = play(workers, examples, epochs, on_loss, faults, rng)
+    world = play(workers, examples, epochs, on_failure, faults, rng)
     assert world.end == EndRun()
     assert world.saved is not None
     assert world.saved.made == world.updates, "the one that saves has made all updates"

@@ -26,7 +26,7 @@ def random_setting(rng: random.Random, **fixed: object) -> Setting:
         "batches": tuple(rng.randint(1, 3) for _ in range(rng.randint(1, 3))),
         "epochs": rng.randint(1, 3),
         "assignment": rng.choice(["dynamic", "fixed"]),
-        "on_loss": rng.choice(["continue", "restart"]),
+        "on_failure": rng.choice(["continue", "restart"]),
         "accumulate": rng.choice([1, 1, 2]),
         "own": rng.choice([(), (), (), (3, 2, 0)]),
         "grows": rng.choice([0, 0, 3]),
@@ -83,7 +83,7 @@ def test_external_workers_join_and_leave(policy: object) -> None:
     """In every phase, by a crash, by Ctrl-C or by an error; the run ends well once somebody comes to its end."""
     for seed in range(15):
         rng = random.Random(seed)
-        setting = random_setting(rng, policy=policy, guests=True, on_loss="restart", stops=0.0)
+        setting = random_setting(rng, policy=policy, guests=True, on_failure="restart", stops=0.0)
         world = World(setting)
         try:
             for _ in range(rng.choice([10, 50, 100, 400])):
@@ -163,12 +163,12 @@ def move(world: World, rng: random.Random) -> None:
         world.compute(rng.choice(computing))
 
 
-@pytest.mark.parametrize("on_loss", ["stop", "restart"])
-def test_a_script_that_raises_ends_the_run_with_its_error_and_the_newest_values(on_loss: str) -> None:
+@pytest.mark.parametrize("on_failure", ["stop", "restart"])
+def test_a_script_that_raises_ends_the_run_with_its_error_and_the_newest_values(on_failure: str) -> None:
     for seed in range(40):
         rng = random.Random(seed)
         setting = random_setting(rng, policy=rng.choice(POLICIES), workers=rng.randint(1, 3), examples=14)
-        world = World(dataclasses.replace(setting, on_loss=on_loss, breaks=0.0, stops=0.0, own=()))
+        world = World(dataclasses.replace(setting, on_failure=on_failure, breaks=0.0, stops=0.0, own=()))
         able: list[Worker] = []
         while world.end is None and (not able or rng.random() < 0.8):
             move(world, rng)
@@ -205,12 +205,12 @@ def test_an_interrupted_run_keeps_the_newest_values_though_others_are_lost() -> 
         assert any(worker.arrived.versions[0] == world.coordinator.run.versions[0] for worker in world.finished)
 
 
-@pytest.mark.parametrize("on_loss", ["continue", "restart"])
-def test_a_standby_worker_saves_the_latest_weights(on_loss: str) -> None:
+@pytest.mark.parametrize("on_failure", ["continue", "restart"])
+def test_a_standby_worker_saves_the_latest_weights(on_failure: str) -> None:
     """That one is lost: with "restart", it comes again first, and trains to the end."""
     for seed in range(20):
         rng = random.Random(seed)
-        world = World(Setting(rng.choice(POLICIES), workers=2, examples=14, epochs=2, on_loss=on_loss, seed=seed))
+        world = World(Setting(rng.choice(POLICIES), workers=2, examples=14, epochs=2, on_failure=on_failure, seed=seed))
         while len(world.training()) < 2 or rng.random() < 0.8:
             move(world, rng)
         early, last = rng.sample(world.training(), 2)
@@ -220,8 +220,8 @@ def test_a_standby_worker_saves_the_latest_weights(on_loss: str) -> None:
         world.kill(last)
         while world.busy() and world.end is None:
             world.deliver(rng.choice(world.busy()))
-        assert (world.end is None) == (on_loss == "restart")
-        if on_loss == "restart":
+        assert (world.end is None) == (on_failure == "restart")
+        if on_failure == "restart":
             world.join(last.rank)
             world.finish(rng)
         assert world.end == EndRun()
@@ -230,7 +230,7 @@ def test_a_standby_worker_saves_the_latest_weights(on_loss: str) -> None:
 
 def greeted(workers: int) -> Coordinator:
     """A coordinator that has heard from one server and so many workers."""
-    state = RunState(workers, 1, BSP(), "fixed", lease_s=10.0, start_s=60.0, on_loss="stop", piece_bytes=4)
+    state = RunState(workers, 1, BSP(), "fixed", lease_s=10.0, start_s=60.0, on_failure="stop", piece_bytes=4)
     made = Coordinator(state)
     for member in [("server", 0), *[("worker", rank) for rank in range(workers)]]:
         made.connect(member, 0, 0.0)  # type: ignore[arg-type]

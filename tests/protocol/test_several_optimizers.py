@@ -19,7 +19,7 @@ class Run:
     """Workers of a model with two optimizers, and its one server."""
 
     def __init__(self, policy: Policy, examples: int = 0, workers: int = 2) -> None:
-        state = RunState(workers, 1, policy, "fixed", lease_s=10.0, start_s=60.0, on_loss="stop", piece_bytes=4)
+        state = RunState(workers, 1, policy, "fixed", lease_s=10.0, start_s=60.0, on_failure="stop", piece_bytes=4)
         self.coordinator = Coordinator(state)
         self.coordinator.connect(("server", 0), 0, 0.0)
         self.began: list[Action] = []

@@ -18,7 +18,7 @@ class Run:
     """Two workers on virtual time. All connected processes send heartbeats."""
 
     def __init__(self, *ranks: int, launched: int = 2) -> None:
-        self.state = RunState(2, 1, BSP(), "fixed", lease_s=10.0, start_s=START_S, on_loss="restart", piece_bytes=4)
+        self.state = RunState(2, 1, BSP(), "fixed", lease_s=10.0, start_s=START_S, on_failure="restart", piece_bytes=4)
         self.state.admission = Admission(launched, 4, START_S)
         self.coordinator, self.now_s = Coordinator(self.state), 0.0
         self.coordinator.connect(("server", 0), 0, 0.0)

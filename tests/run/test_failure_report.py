@@ -21,4 +21,4 @@ def test_a_crash_at_start_up_outranks_the_link_errors_that_follow(tmp_path, has_
     error = {"t": 1.0, "kind": "error", "type": "AuthError", "message": "connection reset", "fix": ""}
     (tmp_path / "events" / "worker-1.jsonl").write_text(json.dumps(error, separators=(",", ":")) + "\n")
     ended = [worker(0, has_crashed), worker(1, False)]
-    assert run_error(paceline.Job(on_loss="restart"), tmp_path, ended).what == expected
+    assert run_error(paceline.Job(on_failure="restart"), tmp_path, ended).what == expected

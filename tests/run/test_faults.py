@@ -57,7 +57,7 @@ def test_a_killed_worker_is_left_behind_and_every_example_is_used_once(
     tmp_path: Path, when: str, batches: list[int]
 ) -> None:
     args = {"marker": str(tmp_path / "died"), "batches": batches}
-    run = paceline.launch(trains.die, **settings(tmp_path, when=when, on_loss="continue", args=args))
+    run = paceline.launch(trains.die, **settings(tmp_path, when=when, on_failure="continue", args=args))
     assert (tmp_path / "died").exists()
     assert used_positions(run.folder) == Counter(range(96))
     epochs = [e for e in read(run.folder / "events" / "server-0.jsonl") if e["kind"] == "epoch"]
@@ -67,7 +67,7 @@ def test_a_killed_worker_is_left_behind_and_every_example_is_used_once(
 
 def test_a_killed_worker_starts_again_and_joins(tmp_path: Path) -> None:
     args = {"marker": str(tmp_path / "died")}
-    run = paceline.launch(trains.die, **settings(tmp_path, when="ssp:2", on_loss="restart", args=args))
+    run = paceline.launch(trains.die, **settings(tmp_path, when="ssp:2", on_failure="restart", args=args))
     assert used_positions(run.folder) == Counter(range(96))
     joins = [
         (e["worker"], e["incarnation"]) for e in read(run.folder / "events" / "server-0.jsonl") if e["kind"] == "join"
@@ -80,11 +80,11 @@ def test_a_killed_worker_starts_again_and_joins(tmp_path: Path) -> None:
     ][1:]
 
 
-@pytest.mark.parametrize(("when", "on_loss"), [("bsp", "continue"), ("bsp", "restart"), ("ssp:1", "restart")])
-def test_a_worker_that_is_killed_between_two_optimizers_steps(tmp_path: Path, when: str, on_loss: str) -> None:
+@pytest.mark.parametrize(("when", "on_failure"), [("bsp", "continue"), ("bsp", "restart"), ("ssp:1", "restart")])
+def test_a_worker_that_is_killed_between_two_optimizers_steps(tmp_path: Path, when: str, on_failure: str) -> None:
     """What its first optimizer has used counts; nobody waits for its second one."""
     args = {"marker": str(tmp_path / "died")}
-    run = paceline.launch(trains.die_between_steps, **settings(tmp_path, when=when, on_loss=on_loss, args=args))
+    run = paceline.launch(trains.die_between_steps, **settings(tmp_path, when=when, on_failure=on_failure, args=args))
     assert (tmp_path / "died").exists()
     assert used_positions(run.folder) == Counter(dict.fromkeys(range(96), 2))
 
@@ -92,36 +92,36 @@ def test_a_worker_that_is_killed_between_two_optimizers_steps(tmp_path: Path, wh
 def test_workers_start_again_however_they_died_but_not_after_an_error(tmp_path: Path) -> None:
     """By `exit` of a native library, with or without a code, or by a signal of their own."""
     args = {"marker": str(tmp_path / "ended")}
-    run = paceline.launch(trains.end_once, **settings(tmp_path, when="asp", on_loss="restart", args=args))
+    run = paceline.launch(trains.end_once, **settings(tmp_path, when="asp", on_failure="restart", args=args))
     assert used_positions(run.folder) == Counter(range(96))
     started = Counter(e["name"] for e in read(run.folder / "events" / "launcher.jsonl") if e["kind"] == "spawn")
     assert started == {"server-0": 1, "worker-0": 2, "worker-1": 2, "worker-2": 2}
     with pytest.raises(TrainError, match="a bug"):
-        paceline.launch(trains.raises, **settings(tmp_path, name="raises", on_loss="restart", args={"when": "after"}))
+        paceline.launch(trains.raises, **settings(tmp_path, name="raises", on_failure="restart", args={"when": "after"}))
     assert len(pids(tmp_path / "raises")) == 4
 
 
 @pytest.mark.parametrize(
-    ("on_loss", "ends", "error"), [("stop", 1, "code 3"), ("continue", 1, ""), ("restart", 1, ""), ("restart", 99, "3")]
+    ("on_failure", "ends", "error"), [("stop", 1, "code 3"), ("continue", 1, ""), ("restart", 1, ""), ("restart", 99, "3")]
 )
 def test_a_worker_that_dies_while_the_script_is_loaded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_loss: str, ends: int, error: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_failure: str, ends: int, error: str
 ) -> None:
     """It ends the run at once, is left behind, or is started again; but not for ever."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "ends").write_text(str(ends))
-    begin = functools.partial(paceline.launch, ends_early.fit, **settings(tmp_path, on_loss=on_loss, start_s=1000))
+    begin = functools.partial(paceline.launch, ends_early.fit, **settings(tmp_path, on_failure=on_failure, start_s=1000))
     if error:
         with pytest.raises(PacelineError, match=error):
             begin()
     else:
         assert used_positions(begin().folder) == Counter(range(96))
-        assert len(pids(tmp_path / "run")) == (5 if on_loss == "restart" else 4)
+        assert len(pids(tmp_path / "run")) == (5 if on_failure == "restart" else 4)
 
 
-@pytest.mark.parametrize("on_loss", ["stop", "restart"])
+@pytest.mark.parametrize("on_failure", ["stop", "restart"])
 def test_a_worker_that_dies_before_it_has_connected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_loss: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_failure: str
 ) -> None:
     """As when memory runs out: killed before it was told what to be."""
     start, killed = supervisor._start, []
@@ -134,8 +134,8 @@ def test_a_worker_that_dies_before_it_has_connected(
         return child
 
     monkeypatch.setattr(supervisor, "_start", start_and_kill)
-    begin = functools.partial(paceline.launch, trains.fit, **settings(tmp_path, on_loss=on_loss, start_s=1000))
-    if on_loss == "stop":
+    begin = functools.partial(paceline.launch, trains.fit, **settings(tmp_path, on_failure=on_failure, start_s=1000))
+    if on_failure == "stop":
         with pytest.raises(TrainError, match=r"worker-1: killed by SIGKILL.*log"):
             begin()
     else:

@@ -87,13 +87,13 @@ class Suspender(threading.Thread):
 @pytest.mark.parametrize(
     ("places", "more"),
     [
-        (["computing", "waiting", "data", "evaluating"], {"when": "bsp", "on_loss": "continue"}),
-        (["computing", "data", "evaluating"], {"when": "asp", "on_loss": "restart", "servers": 2, "link": "tcp"}),
+        (["computing", "waiting", "data", "evaluating"], {"when": "bsp", "on_failure": "continue"}),
+        (["computing", "data", "evaluating"], {"when": "asp", "on_failure": "restart", "servers": 2, "link": "tcp"}),
         (
             ["drawn", "waiting", "computing"],
-            {"when": "ssp:1", "on_loss": "continue", "overlap": "full", "accumulate": 2},
+            {"when": "ssp:1", "on_failure": "continue", "overlap": "full", "accumulate": 2},
         ),
-        (["drawn", "data"], {"via": "shared", "on_loss": "continue"}),
+        (["drawn", "data"], {"via": "shared", "on_failure": "continue"}),
     ],
 )
 def test_a_worker_that_slept_for_longer_than_its_lease_trains_again(

@@ -110,5 +110,5 @@ def test_a_stored_run_may_have_the_deleted_main_process_setting(tmp_path):
     stored = make_folder(job) / "job.toml"
     stored.write_text(f'main_process = "all"\n{stored.read_text()}')
     assert jobs.load(stored) == job
-    with pytest.raises(JobError, match="main_process no longer exists"):
+    with pytest.raises(JobError, match="unknown setting 'main_process'"):
         job_of("--main-process first")

@@ -86,7 +86,7 @@ def steps_deadly(worker: Any) -> None:
 def test_a_server_that_dies_each_time_ends_the_run(tmp_path: Path) -> None:
     with pytest.raises(ServerLost, match="server 0 was killed by SIGKILL"):
         paceline.launch(
-            steps_deadly, workers=1, save_every=5, on_loss="restart", runs=str(tmp_path), name="run", progress=False
+            steps_deadly, workers=1, save_every=5, on_failure="restart", runs=str(tmp_path), name="run", progress=False
         )
     events = read(tmp_path / "run" / "events" / "launcher.jsonl")
     assert [event["name"] for event in events if event["kind"] == "spawn"] == ["server-0", "worker-0"] * (

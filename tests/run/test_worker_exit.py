@@ -91,7 +91,7 @@ def test_an_error_before_the_first_exchange_leaves_no_weights_and_promises_none(
 )
 def test_an_error_after_the_loop_ends_the_run_and_keeps_the_weights(tmp_path: Path, ways: list[Any], said: str) -> None:
     with pytest.raises(TrainError, match=said) as caught:
-        paceline.launch(liveness.ends, **settings(tmp_path, ways, on_loss="continue"))
+        paceline.launch(liveness.ends, **settings(tmp_path, ways, on_failure="continue"))
     failed = next(rank for rank, way in enumerate(ways) if way != "last")
     assert str(tmp_path / "run" / "log" / f"worker-{failed}.log") in str(caught.value)
     assert said in (tmp_path / "run" / "log" / f"worker-{failed}.log").read_text()

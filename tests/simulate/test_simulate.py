@@ -211,7 +211,7 @@ def test_an_all_reduce_takes_its_closed_form() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_allreduce_continues_after_a_failure(seed: int) -> None:
-    job = jobs.job(workers=4, via="allreduce", on_loss="continue")
+    job = jobs.job(workers=4, via="allreduce", on_failure="continue")
     events: list[Event] = [
         Faults(seed, delay_s=0.5, duplicate=0.3, kill=0.05),
         Join(5, 8.0),
@@ -228,7 +228,7 @@ def test_allreduce_continues_after_a_failure(seed: int) -> None:
 @pytest.mark.parametrize("when", POLICY_NAMES)
 @pytest.mark.parametrize("seed", range(6))
 def test_every_example_is_used_whatever_happens(when: str, seed: int) -> None:
-    job = jobs.job(workers=4, servers=2, when=when, on_loss="continue", piece_bytes=40)
+    job = jobs.job(workers=4, servers=2, when=when, on_failure="continue", piece_bytes=40)
     events: list[Event] = [
         Faults(seed, delay_s=0.5, duplicate=0.3, kill=0.05),
         Join(5, 8.0),
@@ -248,7 +248,7 @@ def test_a_lost_worker_ends_the_run_by_name_or_does_not() -> None:
     assert run.error == "WorkerLost"
     assert "worker 1" in run.what
     assert (run.seconds, run.compute_s[1], run.wait_s[1]) == (2.5, 2.5, 0.0)
-    run = simulate(Job(workers=3, on_loss="continue"), 30, 1, 1, 1.0, events=events)
+    run = simulate(Job(workers=3, on_failure="continue"), 30, 1, 1, 1.0, events=events)
     assert not run.error
     assert all_used(run, 30, 1)
     assert run.seconds == 14.0, "2 steps of 3, one that was waited for in vain, 12 of 2"
@@ -256,21 +256,21 @@ def test_a_lost_worker_ends_the_run_by_name_or_does_not() -> None:
 
 def test_a_worker_that_comes_back_goes_on_from_the_newest_version() -> None:
     events: list[Event] = [Kill(1, 2.5), Join(1, 6.5)]
-    run = simulate(Job(workers=2, on_loss="restart"), 30, 1, 1, 1.0, events=events)
+    run = simulate(Job(workers=2, on_failure="restart"), 30, 1, 1, 1.0, events=events)
     assert all_used(run, 30, 1)
     assert [a for a in run.actions() if a[0] in ("join", "leave")][2:4] == [("leave", 1), ("join", 1)]
     assert max(run.staleness) == 0
 
 
 def test_the_only_worker_may_come_back_and_the_data_waits_for_it() -> None:
-    job = Job(workers=1, on_loss="restart")
+    job = Job(workers=1, on_failure="restart")
     assert all_used(simulate(job, 9, 1, 1, 1.0, events=[Kill(0, 2.5), Join(0, 6.0)]), 9, 1)
     with pytest.raises(TimedOut, match="is deadlocked"):
         simulate(job, 9, 1, 1, 1.0, events=[Kill(0, 2.5)])
 
 
 def test_a_pause_delays_and_a_long_one_is_a_loss() -> None:
-    job = Job(workers=2, on_loss="continue", lease_s=10.0)
+    job = Job(workers=2, on_failure="continue", lease_s=10.0)
     assert simulate(job, 10, 1, 1, 1.0).seconds == 5.0
     assert simulate(job, 10, 1, 1, 1.0, events=[Pause(1, 0.5, 6.0)]).seconds == 11.0
     lost = simulate(job, 10, 1, 1, 1.0, events=[Pause(1, 0.5, 60.0)])
@@ -279,9 +279,9 @@ def test_a_pause_delays_and_a_long_one_is_a_loss() -> None:
     assert lost.seconds < 25.0
 
 
-@pytest.mark.parametrize("on_loss", ["continue", "restart"])
-def test_a_worker_that_wakes_up_after_its_lease_trains_again(on_loss: str) -> None:
-    job = jobs.job(workers=2, when="asp", on_loss=on_loss, lease_s=10.0)
+@pytest.mark.parametrize("on_failure", ["continue", "restart"])
+def test_a_worker_that_wakes_up_after_its_lease_trains_again(on_failure: str) -> None:
+    job = jobs.job(workers=2, when="asp", on_failure=on_failure, lease_s=10.0)
     run = simulate(job, 60, 1, 2, 1.0, events=[Pause(0, 0.5, 20.0)])
     assert all_used(run, 60, 2)
     assert [fields["incarnation"] for _, kind, fields in run.log if kind == "join" and fields["worker"] == 0] == [0, 1]

@@ -56,11 +56,11 @@ class Worker:
 class World:
     """The coordinator and its workers. `choose(n)` drives the schedule by picking a number below n."""
 
-    def __init__(self, workers: int, examples: int, epochs: int, on_loss: str, choose: Callable[[int], int]) -> None:
+    def __init__(self, workers: int, examples: int, epochs: int, on_failure: str, choose: Callable[[int], int]) -> None:
         self.choose = choose
         self.epochs = epochs
         self.examples = examples
-        state = RunState(workers, 1, BSP(), "fixed", 10.0, 60.0, on_loss, 4, complete="summed")
+        state = RunState(workers, 1, BSP(), "fixed", 10.0, 60.0, on_failure, 4, complete="summed")
         self.coordinator = Coordinator(state)
         self.workers: dict[int, Worker] = {}
         self.entered: dict[tuple[int, int], dict[int, Sum]] = {}

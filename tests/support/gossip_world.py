@@ -44,13 +44,13 @@ class World:
     """The coordinator and its workers. `choose(n)` drives the schedule by picking a number below n."""
 
     def __init__(
-        self, workers: int, examples: int, epochs: int, on_loss: str, graph: Graph, choose: Callable[[int], int]
+        self, workers: int, examples: int, epochs: int, on_failure: str, graph: Graph, choose: Callable[[int], int]
     ) -> None:
         self.choose = choose
         self.examples = examples
         self.epochs = epochs
         self.graph = graph
-        state = RunState(workers, 1, BSP(), "fixed", 10.0, 60.0, on_loss, 4, complete="mixed")
+        state = RunState(workers, 1, BSP(), "fixed", 10.0, 60.0, on_failure, 4, complete="mixed")
         self.coordinator = Coordinator(state)
         self.workers: dict[int, Worker] = {}
         self.met: dict[int, set[int]] = {}

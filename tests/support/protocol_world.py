@@ -64,7 +64,7 @@ class Setting:
     batches: tuple[int, ...] = (2,)
     epochs: int = 2
     assignment: str = "dynamic"
-    on_loss: str = "continue"
+    on_failure: str = "continue"
     accumulate: int = 1
     own: tuple[int, ...] = ()
     grows: int = 0
@@ -292,7 +292,7 @@ class World:
             setting.assignment,
             lease_s=10.0,
             start_s=10_000.0,  # however long all sleep
-            on_loss=setting.on_loss,
+            on_failure=setting.on_failure,
             piece_bytes=PIECE_BYTES,
             admission=Admission(launched=0, slots=PLACES, wait_s=10_000.0) if setting.guests else CLOSED,
         )
@@ -366,7 +366,7 @@ class World:
             }
             return [w for w in self.workers.values() if w not in self.dead | through | self.asleep]
         training = self.training()
-        return training if len(training) > 1 or self.setting.on_loss == "restart" else []
+        return training if len(training) > 1 or self.setting.on_failure == "restart" else []
 
     def training(self) -> list[Worker]:
         """Workers that train, and are awake."""
@@ -468,7 +468,7 @@ class World:
                 self.join(ranks[0])
             elif self.setting.own and (awaited := self.coordinator.run.missing.reasons):
                 self.join(min(awaited))
-            elif self.setting.on_loss == "restart" and not self.coordinator.run.registered:
+            elif self.setting.on_failure == "restart" and not self.coordinator.run.registered:
                 self.join(next(rank for rank, worker in self.workers.items() if worker in self.dead))
             else:
                 raise AssertionError(f"deadlock: {[(w.rank, w.blocked_on) for w in self.workers.values()]}")

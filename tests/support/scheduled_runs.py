@@ -52,7 +52,7 @@ class Setting:
     batches: tuple[int, ...] = (2,)
     epochs: int = 2
     assignment: str = "dynamic"
-    on_loss: str = "continue"
+    on_failure: str = "continue"
     accumulate: int = 1
     overlap: str = "none"
     link: str = "unix"
@@ -108,7 +108,7 @@ class Run:
             when=setting.policy,
             via=setting.via,
             assignment=setting.assignment,
-            on_loss=setting.on_loss,
+            on_failure=setting.on_failure,
             accumulate=setting.accumulate,
             overlap=setting.overlap,
             link=setting.link,
@@ -254,7 +254,7 @@ class Run:
             elif asleep := [process for process in network.processes if process.is_asleep]:
                 for process in asleep:
                     process.is_asleep = False
-            elif self.setting.on_loss == "restart" and (lost := self._lost()):
+            elif self.setting.on_failure == "restart" and (lost := self._lost()):
                 self.begin(lost[0])
             elif idle_s < LEASE_S:
                 network.pass_time(LEASE_S / 4)
@@ -291,7 +291,7 @@ class Run:
         asleep = [process for process in self.workers.values() if process.is_asleep]
         in_script = [rank for rank in sorted(self.workers.keys() - self.left) if _is_awake(self.workers[rank])]
         awake = [self.workers[rank] for rank in in_script if rank in self.joined]
-        what, restarts = rng.choice(["sleep", "wake", "kill", "join"]), self.setting.on_loss == "restart"
+        what, restarts = rng.choice(["sleep", "wake", "kill", "join"]), self.setting.on_failure == "restart"
         if what == "sleep" and self.joined and in_script:
             self.workers[rng.choice(in_script)].is_asleep = True
             for _ in range(rng.randint(1, 7)):

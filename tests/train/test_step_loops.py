@@ -108,5 +108,5 @@ def dies_once(worker: Any) -> None:
 @pytest.mark.parametrize("loaders", [0, 1])
 def test_a_restarted_worker_continues_at_its_step(loaders: int, tmp_path: Path) -> None:
     args = {"loaders": loaders, "log": str(tmp_path / "steps")}
-    paceline.launch(dies_once, workers=1, via="servers", on_loss="restart", runs=str(tmp_path), args=args)
+    paceline.launch(dies_once, workers=1, via="servers", on_failure="restart", runs=str(tmp_path), args=args)
     assert (tmp_path / "steps").read_text().splitlines() == [f"{step} {0.5**step}" for step in range(STEPS)]

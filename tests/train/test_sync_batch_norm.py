@@ -247,7 +247,7 @@ def fail_and_return(worker):
 
 @pytest.mark.parametrize("via", BACKENDS)
 def test_every_step_has_one_processs_statistics_when_a_worker_fails_and_joins(tmp_path, via):
-    job = {"workers": 3, "via": via, "on_loss": "restart", "threads": 1, "lease_s": HANGS_S}
+    job = {"workers": 3, "via": via, "on_failure": "restart", "threads": 1, "lease_s": HANGS_S}
     run = paceline.launch(fail_and_return, runs=str(tmp_path), args={"folder": str(tmp_path)}, **job)
     model, data, sizes = network(), rows(4000), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02)

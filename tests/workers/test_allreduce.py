@@ -405,14 +405,14 @@ def test_a_killed_worker(tmp_path: Path, via: str) -> None:
     with pytest.raises(WorkerLost, match=r"worker 1.*SIGKILL"):
         paceline.launch(trains.die, **more)
     (tmp_path / "died").unlink()
-    run = paceline.launch(trains.die, **more | {"on_loss": "continue", "name": "continued"})
+    run = paceline.launch(trains.die, **more | {"on_failure": "continue", "name": "continued"})
     assert used_positions(run.folder) == Counter(range(96))
 
 
 @pytest.mark.parametrize("via", OVER)
 def test_a_restarted_worker_receives_the_current_state(tmp_path: Path, via: str) -> None:
     """Values and the optimizer's state. What its script loads at the start, the others have loaded long ago."""
-    paceline.launch(trains.rejoin, **settings(tmp_path, via=via, on_loss="restart", args={"folder": str(tmp_path)}))
+    paceline.launch(trains.rejoin, **settings(tmp_path, via=via, on_failure="restart", args={"folder": str(tmp_path)}))
     found = sorted(tmp_path.glob("*.pt"))
     assert len({path.stem.partition("-")[2] for path in found}) == 1, "all are at the same version"
     first, second, third = (torch.load(path) for path in found)

@@ -44,7 +44,7 @@ def train(worker: Any) -> None:
 
 
 def test_a_restarted_worker_continues_with_the_others_state(tmp_path: Path) -> None:
-    run = paceline.launch(train, on_loss="restart", args={"mark": str(tmp_path / "died")}, runs=str(tmp_path))
+    run = paceline.launch(train, on_failure="restart", args={"mark": str(tmp_path / "died")}, runs=str(tmp_path))
     first, second = logged(run.folder, "updates")
     assert first == second > 6
     model, optimizer = build()

@@ -307,7 +307,7 @@ def test_shared_with_one_worker_is_the_plain_optimizer(tmp_path: Path) -> None:
         ({"servers": {"placement": "spread"}}, "without hosts"),
         ({"servers": {"counts": 2}}, "servers.counts"),
         ({"servers": 0}, "servers = 0"),
-        ({"servers": "colocated", "on_loss": "restart"}, "on_failure"),
+        ({"servers": "colocated", "on_failure": "restart"}, "on_failure"),
         ({"servers": {"hosts": ["127.0.0.1"]}, "link": "shm"}, "hosts"),
         ({"lanes": 2}, "lanes = 2 without TCP"),
         ({"via": "shared", "link": "tcp"}, "shared"),

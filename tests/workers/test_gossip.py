@@ -200,13 +200,13 @@ def test_a_killed_worker(tmp_path: Path, when: str) -> None:
         with pytest.raises(WorkerLost, match=r"worker 1.*SIGKILL"):
             paceline.launch(trains.die, **more)
         (tmp_path / "died").unlink()
-    run = paceline.launch(trains.die, **more | {"on_loss": "continue", "name": "continued"})
+    run = paceline.launch(trains.die, **more | {"on_failure": "continue", "name": "continued"})
     assert used_positions(run.folder) == Counter(range(96))
 
 
 def test_a_restarted_worker_receives_a_peers_state(tmp_path: Path) -> None:
     args = {"folder": str(tmp_path)}
-    paceline.launch(trains.rejoin, **settings(tmp_path, via="gossip:complete", on_loss="restart", args=args))
+    paceline.launch(trains.rejoin, **settings(tmp_path, via="gossip:complete", on_failure="restart", args=args))
     first, second, third = (torch.load(path) for path in sorted(tmp_path.glob("*.pt")))
     assert second.pop("steps") < min(first.pop("steps"), third.pop("steps"))
     few_steps = 0.05  # what its script has loaded is farther away from what they have learnt

@@ -147,7 +147,7 @@ def test_unsupported_settings_raise(tmp_path: Path) -> None:
     with pytest.raises(JobError, match="needs the total number of steps"):
         launch_threads(endless, workers=1, every="auto", runs=tmp_path / "1")
     with pytest.raises(JobError, match="cannot admit new or restarted workers"):
-        launch_threads(endless, via="allreduce", every=8, parts=2, on_loss="restart", runs=tmp_path)
+        launch_threads(endless, via="allreduce", every=8, parts=2, on_failure="restart", runs=tmp_path)
     with pytest.raises(OptimizerError, match="has no Rprob"):
         launch_threads(endless, workers=1, every=2, outer="Rprob:lr=1", runs=tmp_path / "2")
 

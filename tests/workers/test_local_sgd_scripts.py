@@ -233,7 +233,7 @@ def test_resuming_with_other_settings_works_or_raises(tmp_path: Path) -> None:
 
 
 def test_a_restarted_worker_loading_initial_weights_undoes_no_training(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"every": 1, "outer": "sgd:1.0", "on_loss": "restart", "lease_s": 1000}
+    settings: dict[str, Any] = {"every": 1, "outer": "sgd:1.0", "on_failure": "restart", "lease_s": 1000}
     run = paceline.launch(
         trains.count, workers=2, runs=tmp_path, args={"marker": str(tmp_path / "died")}, progress=False, **settings
     )

@@ -27,7 +27,7 @@ def random_setting(rng: random.Random, via: str, policy: Policy | None = None, *
         "batches": tuple(rng.randint(1, 3) for _ in range(rng.randint(1, 3))),
         "epochs": rng.randint(1, 2),
         "assignment": rng.choice(["dynamic", "fixed"]),
-        "on_loss": rng.choice(["continue", "restart"]),
+        "on_failure": rng.choice(["continue", "restart"]),
         "accumulate": rng.choice([1, 1, 2, 3]),
         "overlap": rng.choice(["none", "push", "full"] if over_servers else ["none", "push"]),
         "shuffle": rng.choice([False, True]),

@@ -18,7 +18,7 @@ from paceline import job as jobs
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.launching.cluster.launcher_environment import RUN_ID, RankInfo
-from paceline.store import folder_lock
+from paceline.store import folder_lock, migration
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.events import event_types as ev
 from paceline.store.events.reader import last
@@ -149,9 +149,7 @@ def _read_updated(folder: Path, job: Job, attempt: Attempt) -> Attempt:
     earlier = _read(folder)
     with contextlib.suppress(JobError):
         stored = read_toml(folder / "job.toml", "job file")
-        today = jobs.to_table(job)
-        table = {key: today.get(key, value) for key, value in stored.items()}
-        if earlier.settings == _digest(table | ({"via": job.via} if jobs.is_of_first_version(stored) else {})):
+        if earlier.settings == _digest(migration.as_stored(jobs.to_table(job), stored)):
             return msgspec.structs.replace(earlier, settings=attempt.settings)
     return earlier
 

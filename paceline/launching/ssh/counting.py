@@ -41,7 +41,7 @@ def with_hosts(job: Job, named: Set[str], devices: int, is_stored: bool) -> Job:
 
 def _may_lose_machines(job: Job) -> bool:
     saves = any(job.saves) or not job.names_save_every
-    return saves and job.on_loss not in ("stop", "continue")
+    return saves and job.on_failure not in ("stop", "continue")
 
 
 def _recounted(job: Job, count: int) -> Job:

@@ -202,7 +202,7 @@ class Coordinator:
             case m.ArchiveWritten(problem) if rank == run.initial.writer:
                 return run.initial.archive_written(problem) + self.startup.set_up_if_ready()
             case m.Interrupted():
-                run.interrupted, run.on_loss = True, "continue"
+                run.interrupted, run.on_failure = True, "continue"
                 run.expected &= run.connected
                 run.checkpoints.may_save_alone = False  # The last worker saves the weights instead.
             case m.Finished(early):

@@ -58,7 +58,7 @@ class Departures:
                 run.has_ended_early = early and not (run.interrupted or self._has_any_finished)
                 out = [notice(warning), LogEvent("ended_early", {})] if run.has_ended_early else []
                 return out + run.retire(rank, "finished") + self.shutdown.start_save(backend.choose_saver(nearest))
-            is_backup = not is_optional and (run.interrupted or run.on_loss != "stop")
+            is_backup = not is_optional and (run.interrupted or run.on_failure != "stop")
             if must_stay or (not run.standby and (is_backup or self._spares_upload(rank))):
                 run.standby.add(rank)
                 return run.retire(rank, "finished") + run.training.end_turn()
@@ -114,7 +114,7 @@ class Departures:
     def expire_leases(self, now_s: float) -> list[Action]:
         """Remove silent processes. A sole training worker gets more time, because no other could take over."""
         run, out = self.run, list[Action]()
-        is_lone = len(run.unfinished) == 1 and run.phase == "running" and run.on_loss != "stop"
+        is_lone = len(run.unfinished) == 1 and run.phase == "running" and run.on_failure != "stop"
         lone: Member | None = ("worker", min(run.unfinished)) if is_lone else None
         for lost in leases.step(run.membership, leases.Tick(now_s, lone, run.start_s)):
             if isinstance(lost, leases.Departed):
@@ -172,7 +172,7 @@ class Departures:
         try:
             run.training.backend.give_up_on(rank)
         except WorkerLost as lost:
-            restarts = run.checkpoints.is_wanted and run.on_loss == "restart" and not run.interrupted
+            restarts = run.checkpoints.is_wanted and run.on_failure == "restart" and not run.interrupted
             return run.abort("ServerLost" if restarts else "WorkerLost", lost.what, lost.fix)
         return []
 
@@ -195,9 +195,9 @@ class Departures:
             return self.remove_optional(index, lost.incarnation, reason, now_s)
         if run.phase == "saving" and index == self.shutdown.saver:
             return run.abort("WorkerLost", f"{who} was lost while saving the weights: {reason}", see_log)
-        if run.phase == "gathering" and run.on_loss != "stop":
+        if run.phase == "gathering" and run.on_failure != "stop":
             out = run.remove(index, lost.incarnation, reason)
-            if run.on_loss == "restart":
+            if run.on_failure == "restart":
                 run.expected.add(index)
             elif not run.interrupted:
                 out.append(notice(f'worker {index} was lost ({reason}); on_failure = "continue" starts without it'))
@@ -206,7 +206,7 @@ class Departures:
             return out + run.abort("WorkerLost", f"no worker is left; the last, worker {index}: {reason}", see_log)
         if run.phase not in ("running", "saving"):
             return run.abort("WorkerLost", f"{who} was lost before training began: {reason}", see_log)
-        if run.on_loss == "stop":
+        if run.on_failure == "stop":
             fix = f'{see_log}; set on_failure="continue" to keep training with the other workers'
             if run.is_pooled:
                 fix = f'{see_log}; set save_every and on_failure="restart" to continue from a checkpoint'
@@ -271,7 +271,7 @@ class Departures:
     def _end_lockstep(self, rank: int, reason: str) -> list[Action]:
         """Restart or end a run that cannot replace this worker alone, because the others would be ahead of it."""
         run, register = self.run, self.run.registered.get(rank)
-        if run.phase != "running" or run.on_loss != "restart" or register is None or not register.data.in_lockstep:
+        if run.phase != "running" or run.on_failure != "restart" or register is None or not register.data.in_lockstep:
             return []
         what = f"worker {rank} was lost ({reason}), and a Trainer, accelerate or Lightning loop needs all its workers"
         if run.is_pooled:
@@ -286,7 +286,7 @@ class Departures:
     def _restart_only_holder(self, rank: int, reason: str, now_s: float) -> list[Action]:
         """Restart from a checkpoint if the run's only worker held the model, and will not reconnect with it."""
         run = self.run
-        restarts = run.checkpoints.is_wanted and run.on_loss == "restart" and not run.interrupted
+        restarts = run.checkpoints.is_wanted and run.on_failure == "restart" and not run.interrupted
         is_only = run.registered.keys() == {rank} and run.phase == "running"
         if run.training is None or not (restarts and is_only) or rank in run.reconnect_s or self.absent:
             return []
@@ -299,7 +299,7 @@ class Departures:
         run = self.run
         if run.phase in ("saving", "ended") or run.expected or run.unfinished:
             return []
-        if not run.interrupted and (run.on_loss == "restart" or self.timed_out or not run.admission.launched):
+        if not run.interrupted and (run.on_failure == "restart" or self.timed_out or not run.admission.launched):
             run.empty_since_s = now_s
             return []
         what = f"no worker is left; the last, worker {last}: {reason}"

@@ -90,7 +90,7 @@ class Startup:
         run = self.run
         if run.phase != "gathering" or run.admission.launched or run.training_phase or run.interrupted:
             return []
-        if run.on_loss == "continue" and (run.expected or run.registered):
+        if run.on_failure == "continue" and (run.expected or run.registered):
             return self._start_without(rank)
         self._failed[rank], self._short_since_s = reason, None
         self._left_out.discard(rank)

@@ -38,7 +38,7 @@ class RunState:
     assignment: str
     lease_s: float
     start_s: float
-    on_loss: str
+    on_failure: str
     piece_bytes: int
     complete: Complete = "staged"
     autotune: str | None = None  # with `preset = "auto"`, the job's `assignment`
@@ -112,7 +112,7 @@ class RunState:
 
     def is_optional(self, rank: int) -> bool:
         """Return whether this is an external worker that may leave or fail in any phase without ending the run."""
-        return self.admission.is_external(rank) and self.on_loss != "stop"
+        return self.admission.is_external(rank) and self.on_failure != "stop"
 
     def can_save_alone(self) -> bool:
         """Return whether the shards and the workers' reports make a better checkpoint than the last one."""
@@ -172,7 +172,7 @@ class RunState:
         """Decide whether to wait for failed workers' data. The kind of data is known only once training runs."""
         if self.training is None or self.phase != "running":
             return []
-        return self.missing.review(self.training, self.on_loss == "restart" and not self.interrupted)
+        return self.missing.review(self.training, self.on_failure == "restart" and not self.interrupted)
 
     @property
     def is_cut_short(self) -> bool:
@@ -216,7 +216,7 @@ class RunState:
         out = [action for action in out if not _asks_for_zeros(action, rank)]  # It would wait for the next group.
         if is_rank_zero:
             self.has_lost_rank_zero = True
-            is_restarted = self.on_loss == "restart" and not self.admission.is_external(rank)
+            is_restarted = self.on_failure == "restart" and not self.admission.is_external(rank)
             out += [notice(RANK_ZERO_LEFT)] if self.registered and not (is_restarted or self.interrupted) else []
         if self.training is None or self.phase != "running":
             return out

@@ -33,7 +33,7 @@ from paceline.store.run import make_folder
 BASELINE_LABEL = "one worker"
 
 BASELINE_RESET = (
-    "most_workers", "servers", "assignment", "on_loss", "slow", "piece_bytes", "link", "link_bits_per_s", "network",
+    "most_workers", "servers", "assignment", "on_failure", "slow", "piece_bytes", "link", "link_bits_per_s", "network",
     "lanes", "listen", "advertise", "host", "port", "tls", "replicas", "machines",
 )  # fmt: skip
 """Settings beyond the algorithm that only a distributed run needs."""

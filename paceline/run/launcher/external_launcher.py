@@ -202,9 +202,9 @@ def fit_job(job: Job, ranks: RankInfo) -> Job:
     workers = joined_ranks.count_workers(job, ranks)
     most = max(job.most_workers, workers) if job.most_workers else 0
     least = min(job.workers, workers) if job.most_workers else workers
-    on_loss = "stop" if job.on_loss == "auto" and not ranks.restarts else job.on_loss  # no restarts
-    if on_loss == "auto" and job.parallel.ranks > 1 and not any(job.saves):
-        on_loss = "restart"  # The servers then hold the model, so that a restarted worker can continue.
+    on_failure = "stop" if job.on_failure == "auto" and not ranks.restarts else job.on_failure  # no restarts
+    if on_failure == "auto" and job.parallel.ranks > 1 and not any(job.saves):
+        on_failure = "restart"  # The servers then hold the model, so that a restarted worker can continue.
     return jobs.job(
-        job, workers=least, most_workers=most, on_loss=on_loss, listen=job.listen or f"{ranks.listens_on}:0"
+        job, workers=least, most_workers=most, on_failure=on_failure, listen=job.listen or f"{ranks.listens_on}:0"
     )

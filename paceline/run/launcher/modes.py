@@ -91,7 +91,7 @@ def _flags(job: Job) -> Iterator[str]:
         value = getattr(job, key)
         if value == getattr(default, key):
             continue
-        flag = "--" + jobs.DOCUMENTED_NAMES.get(key, key).replace("_", "-")
+        flag = "--" + key.replace("_", "-")
         if key in SWITCHES:
             yield flag
         elif key == "parallel":

@@ -60,7 +60,7 @@ def run_state(job: Job, logs: LogLocations, admission: Admission, resumed: Manif
         assignment=job.dealing,
         lease_s=job.lease_s,
         start_s=job.start_s,
-        on_loss=job.when_lost,
+        on_failure=job.when_lost,
         piece_bytes=job.piece_bytes,
         on_mismatch=job.on_mismatch,
         complete=job.exchange.complete,

@@ -59,7 +59,7 @@ def restricted(job: jobs.Job, run: Path) -> jobs.Job:
 
 def may_return(job: jobs.Job) -> bool:
     """Return whether a failed check may start this job's script again. Several workers cannot do that together."""
-    return job.max_workers == 1 and job.on_loss != "stop"
+    return job.max_workers == 1 and job.on_failure != "stop"
 
 
 def remove_suspects(run: Path, has_check_failed: bool = False) -> bool:
