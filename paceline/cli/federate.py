@@ -195,7 +195,6 @@ def join(
     seed: Annotated[int | None, Parameter(help="Reproduce a simulation with this seed; default: secret seeds.")] = None,
     address: Annotated[str, Parameter(help="The server's HOST:PORT; default: the key file's.")] = "",
     reconnect_s: Annotated[str, Parameter(help="How long to retry while the server is unreachable or paused.")] = "1h",
-    require_update: Annotated[bool, Parameter(help="Fail if the server has used none of this site's updates.")] = True,
     **flags: Any,
 ) -> None:
     """Take part in a federation as one site.
@@ -215,7 +214,6 @@ def join(
             seed=seed,
             address=address,
             reconnect_s=reconnect_s,
-            require_update=require_update,
         )
     finally:
         sys.argv = before

@@ -184,13 +184,13 @@ def test_a_site_that_connects_during_a_pause_is_told_and_joins_no_other_study() 
     assert not list(raw_events.stream(Path("late/events.jsonl"), "sent"))
 
 
-def test_a_site_whose_updates_were_all_rejected_fails_unless_it_opts_out() -> None:
-    federated.enrol("e", sites="a,b,c")
+def test_a_site_whose_updates_were_all_rejected_fails() -> None:
+    federated.enrol("e", sites="a,b")
     with serve(enrolment="e"):
-        good, bad, lenient = join("a"), join("b", data="nan"), join("c", data="nan", require_update=False)
+        good, bad = join("a"), join("b", data="nan")
         with pytest.raises(TrainError, match=r"without an update from site b.*rejected.*finite"):
             bad.result(WAIT_S)
-        assert load_file(lenient.result(WAIT_S))["weight"].equal(load_file(good.result(WAIT_S))["weight"])
+        assert load_file(good.result(WAIT_S))["weight"].isfinite().all()
 
 
 def test_an_answer_to_an_earlier_attempt_is_not_used_but_its_ledger_is_kept() -> None:

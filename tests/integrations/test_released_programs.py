@@ -1,4 +1,4 @@
-"""Library scripts that were right under 5ff8729, where every worker evaluated by itself, still give those results."""
+"""In a library's loop, a worker may evaluate by itself, or on data of its own."""
 
 from pathlib import Path
 from typing import Any
@@ -6,7 +6,6 @@ from typing import Any
 import lightning
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
@@ -33,8 +32,8 @@ def own_rows(worker: Any) -> torch.Tensor:
     return ROWS[: 6 + 4 * worker.rank]
 
 
-def with_accelerate(worker: Any, **options: Any) -> Accelerator:
-    accelerator, model = Accelerator(worker, cpu=True, timeout_s=120, **options), Echo()
+def with_accelerate(worker: Any) -> None:
+    accelerator, model = Accelerator(worker, cpu=True, timeout_s=120), Echo()
     augmented = DataLoader(ROWS + worker.seed, 2)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), augmented)
     held_out, own = accelerator.prepare(DataLoader(ROWS, 2), DataLoader(own_rows(worker), 2))
@@ -48,13 +47,6 @@ def with_accelerate(worker: Any, **options: Any) -> Accelerator:
         assert torch.equal(torch.cat([accelerator.gather_for_metrics(rows) for rows in held_out]), ROWS)
     accelerator.wait_for_everyone()
     assert torch.equal(torch.cat([accelerator.gather_for_metrics(rows) for rows in own]), own_rows(worker))
-    return accelerator
-
-
-def without_collectives(worker: Any) -> None:
-    accelerator, own = with_accelerate(worker, collectives=False), torch.tensor([worker.rank + 1.0])
-    assert (accelerator.num_processes, accelerator.process_index, dist.is_initialized()) == (1, worker.rank, False)
-    assert accelerator.gather(own) == accelerator.reduce(own) == accelerator.gather_for_metrics(own) == own
 
 
 def with_trainer(worker: Any) -> None:
@@ -95,7 +87,7 @@ def with_lightning(worker: Any) -> None:
     assert trainer.callback_metrics["mean"].item() == pytest.approx(own_rows(worker).mean().item())
 
 
-@pytest.mark.parametrize("train", [with_accelerate, without_collectives, with_trainer, with_lightning])
+@pytest.mark.parametrize("train", [with_accelerate, with_trainer, with_lightning])
 def test_workers_may_evaluate_alone_or_on_their_own_data(
     train: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,7 +129,7 @@ def test_layerdrop_trains_with_the_encoder_as_one_block():
             (share * each(batch(0), decoder_input_ids=batch(0)).last_hidden_state[..., 0].mean()).backward()
         split.finish_gradients()
         for found, expected in zip(model.parameters(), whole.parameters(), strict=True):
-            torch.testing.assert_close(None if found.grad is None else found.grad.full_tensor(), expected.grad)
+            torch.testing.assert_close(found.grad, expected.grad)
 
     run_ranks({"fsdp": 2, "blocks": ["encoder", "decoder"]}, rank)
 

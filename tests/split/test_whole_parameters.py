@@ -48,7 +48,7 @@ def reads(model):
         torch.cat([p.grad.flatten() for p in model.parameters()]),
         [weight.grad.sum(), weight.grad.max(), weight.data.norm(1), weight.grad.abs().mean(), weight.T[1].sum()],
         [weight.detach().numpy().copy(), weight[3].tolist(), copy.deepcopy(weight), inferred],
-        [torch.linalg.svdvals(weight), weight.square().sum().full_tensor(), parameters_to_vector(model.parameters())],
+        [torch.linalg.svdvals(weight), weight.square().sum(), parameters_to_vector(model.parameters())],
         torch.load(io.BytesIO(file.getvalue())),
     ]
 

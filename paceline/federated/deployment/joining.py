@@ -45,7 +45,6 @@ def join(
     seed: int | None = None,
     address: str = "",
     reconnect_s: float | str = 3600.0,
-    require_update: bool = True,
 ) -> Path:
     """Take part in a federation as one site, and return when it ends. The site opens no port.
 
@@ -63,7 +62,6 @@ def join(
         seed: Reproduces a simulation with this seed. By default the site's seeds are secret.
         address: The server's HOST:PORT, if it differs from the key file's.
         reconnect_s: How long to keep trying whenever the server is unreachable, or the study is paused.
-        require_update: Whether it is an error if all of this site's updates have failed, or were rejected or late.
 
     Returns:
         The safetensors file with the final model, including this site's local layers. A study without a model gives
@@ -94,7 +92,7 @@ def join(
         with folder_lock.locked(folder), signals.raising(driver.terminate):
             while (finish := driver.work()).paused and not finish.blamed:
                 driver.wait_for_resume(finish)
-            return driver.conclude(finish, require_update)
+            return driver.conclude(finish)
 
 
 def site_folder(key_file: Path, key: keys.SiteKey, given: str | os.PathLike[str] | None) -> Path:
@@ -142,7 +140,7 @@ class SiteDriver:
                     return
         raise TrainError(_pause(finish), "join again when the server's operator has resumed it")
 
-    def conclude(self, finish: m.Finish, require_update: bool = True) -> Path:
+    def conclude(self, finish: m.Finish) -> Path:
         """Save the final model, and return its file. Raises TrainError if the study has failed for this site."""
         site = self._site
         self._handle(finish)
@@ -161,7 +159,7 @@ class SiteDriver:
         if site.error or site.model_file is None:
             what = f"the federation ended without a model for site {site.name}"
             raise TrainError(what, cause or "see the server's log") from error
-        if require_update and cause and not finish.accepted:
+        if cause and not finish.accepted:
             raise TrainError(f"the federation ended without an update from site {site.name}", cause) from error
         return site.model_file
 

@@ -57,8 +57,6 @@ class Accelerator(WorkerAccelerator):
         split_batches: Treat the training loader's batch size as the global one. It overrides `dataloader_config`.
         divide_evaluation: Whether the workers divide the batches of an evaluation, or each compute all. By default,
             they divide those of a loop that gathers the results of its first batch.
-        collectives: With False, `num_processes` is 1, `gather` and `reduce` cover only this worker, there is no process
-            group, and every worker evaluates all batches. Training is still shared.
         **kwargs: The arguments of `accelerate.Accelerator`.
 
     Raises:
@@ -78,12 +76,9 @@ class Accelerator(WorkerAccelerator):
         timeout_s: float = TIMEOUT_S,
         split_batches: bool | None = None,
         divide_evaluation: bool | None = None,
-        collectives: bool = True,
         **kwargs: Any,
     ) -> None:
         process_state.refuse_sharding(kwargs)
-        if divide_evaluation and not collectives:
-            raise ScriptError("divide_evaluation=True needs the collectives", "remove it, or collectives=False")
         lockstep = lockstep_for("accelerate", worker)
         lockstep.timeout_s = timeout_s
         self._checkpoints = LoopCheckpoints(lockstep, AcceleratorProgress(self))
@@ -97,8 +92,8 @@ class Accelerator(WorkerAccelerator):
         if split_batches is not None:  # accelerate accepts this keyword, but ignores it.
             config = dataclasses.replace(config, split_batches=split_batches)
         kwargs["dataloader_config"] = dataclasses.replace(config)
-        process_state.configure_process(lockstep, kwargs.get("cpu", False), collectives)
-        super().__init__(lockstep, divide_evaluation if collectives else False, collectives, **kwargs)
+        process_state.configure_process(lockstep, kwargs.get("cpu", False))
+        super().__init__(lockstep, divide_evaluation, **kwargs)
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepare as accelerate does. Training starts together once an optimizer and its model are prepared."""

@@ -29,10 +29,8 @@ class WorkerAccelerator(accelerate.Accelerator):
     _gathers_fillers = False
     """Whether `gather` and `reduce` include a training filler, because scripts also use them for running totals."""
 
-    def __init__(
-        self, lockstep: Lockstep, divide_evaluation: bool | None, collectives: bool = True, **kwargs: Any
-    ) -> None:
-        self._connect(lockstep, divide_evaluation, collectives)
+    def __init__(self, lockstep: Lockstep, divide_evaluation: bool | None, **kwargs: Any) -> None:
+        self._connect(lockstep, divide_evaluation)
         with process_state.launcher_hidden(), process_state.as_one_process():
             super().__init__(**kwargs)
         self.dataloader_config.dispatch_batches = False  # Every worker reads its own batches.
@@ -45,12 +43,12 @@ class WorkerAccelerator(accelerate.Accelerator):
             raise ScriptError(what, "let it create an accelerate.Accelerator")
         given = type(built)
         built.__class__ = cls if given is accelerate.Accelerator else type(given.__name__, (given, cls), {})
-        built._connect(lockstep, divide_evaluation, collectives=True)
+        built._connect(lockstep, divide_evaluation)
         built.dataloader_config.dispatch_batches = False
 
-    def _connect(self, lockstep: Lockstep, divide_evaluation: bool | None, collectives: bool) -> None:
+    def _connect(self, lockstep: Lockstep, divide_evaluation: bool | None) -> None:
         self._lockstep, self._divide_evaluation = lockstep, divide_evaluation
-        self._is_alone = lockstep.world == 1 or not collectives
+        self._is_alone = lockstep.world == 1
         self.is_building_training_loader = False
         self.worker = lockstep.worker
         if not (self._is_alone or divide_evaluation):

@@ -46,13 +46,9 @@ def launcher_hidden() -> Iterator[None]:
         os.environ.update(hidden)
 
 
-def configure_process(lockstep: Lockstep, cpu: bool, collectives: bool = True) -> Any:
-    """Return accelerate's state, set to this worker's rank and device until the worker leaves.
-
-    Without `collectives`, it shows one process.
-    """
-    if collectives:
-        lockstep.provide_process_group()
+def configure_process(lockstep: Lockstep, cpu: bool) -> Any:
+    """Return accelerate's state, set to this worker's rank and device until the worker leaves."""
+    lockstep.provide_process_group()
     with launcher_hidden():
         state = PartialState(cpu=cpu)
     main_process.apply(lockstep)
@@ -62,7 +58,7 @@ def configure_process(lockstep: Lockstep, cpu: bool, collectives: bool = True) -
     _update(
         ONE_PROCESS | {"process_index": lockstep.rank, "local_process_index": lockstep.local_rank, "device": device}
     )
-    if lockstep.world > 1 and collectives:
+    if lockstep.world > 1:
         kind = DistributedType.MULTI_GPU if device.type == "cuda" else DistributedType.MULTI_CPU
         _update({"num_processes": ProcessCount(lockstep.world), "distributed_type": kind})
         lockstep.loop.cleanup.callback(_update, ONE_PROCESS)

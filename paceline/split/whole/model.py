@@ -58,8 +58,6 @@ class WholeParameters:
         self.bindings = {shard: Binding(shard, self) for shard in shards if shard.handle is not shard.parameter}
         self._by_handle_id = {id(shard.handle): binding for shard, binding in self.bindings.items()}
         self._open_blocks = 0
-        # Released scripts call this on results, which were DTensors and are plain now.
-        Tensor.full_tensor = lambda self: self  # type: ignore[attr-defined]
         by_id = {id(shard.parameter): binding for shard, binding in self.bindings.items()}
         for module in model.modules():
             if own := {key: by_id[id(each)] for key, each in own_parameters(module).items() if id(each) in by_id}:

@@ -419,10 +419,6 @@ class WholeParameter(nn.Parameter):
     def register_post_accumulate_grad_hook(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         return self.binding.hook_accumulation(hook)
 
-    def full_tensor(self) -> Tensor:
-        """Return a plain copy."""
-        return self.clone()
-
     def refuse_sharing(self) -> None:
         WholeTensor(self.binding.values).refuse_sharing()
 

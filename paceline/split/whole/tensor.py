@@ -80,10 +80,6 @@ class WholeTensor(Tensor):
         at = self.geometry
         return whole.view(-1).view(at.dtype).as_strided(at.shape, at.stride(), at.storage_offset())
 
-    def full_tensor(self) -> Tensor:
-        """Return a plain copy."""
-        return self.clone()
-
     def to_local(self) -> Tensor:
         """Return this rank's elements of the source."""
         local = self.source.local
