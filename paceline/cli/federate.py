@@ -45,8 +45,8 @@ Address = Annotated[
     str, Parameter(alias="--advertise", help="What sites dial, as HOST or HOST:PORT; default: all addresses.")
 ]
 
-OWN_FLAGS = ("script", "argv", "args", "schedule")
-"""The settings that the commands declare themselves."""
+OWN_FLAGS = ("script", "argv", "args", "schedule", "dirichlet")
+"""The settings that the commands declare themselves, and one that only a stored run sets."""
 
 
 def _flags(declared: type, without: Collection[str] = ()) -> Callable[[Command], Command]:

@@ -1,13 +1,11 @@
 """Split a data set among simulated clients. Each function returns row indices, and uses each row exactly once."""
 
 import contextlib
-import functools
 import hashlib
 import math
 import threading
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sized
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sized
 from numbers import Integral, Real
 from typing import Any, Literal
 
@@ -19,12 +17,6 @@ __all__ = ["by_id", "dirichlet", "iid"]
 
 Method = Literal["by_label", "sequential"]
 
-MAX_RECENT_ROWS = 2_000_000
-NAME_THE_METHOD = 'pass method="sequential" to partitions.dirichlet'
-REDRAWN = (
-    'this run has dirichlet = "sequential", so the lists from partitions.dirichlet are redrawn. If its data is a copy '
-    f"that was made from them, such as x[rows], {NAME_THE_METHOD}"
-)
 
 
 def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> list[list[int]]:
@@ -70,7 +62,7 @@ def dirichlet(
         min_size: The fewest rows of a client. A smaller client takes rows from the largest, so no draw is repeated.
         seed: The seed of the split.
         method: "by_label" is described above. "sequential" draws all shares and rows from one generator, so they also
-            depend on the order and number of the rows. The default is the federation's setting `dirichlet`.
+            depend on the order and number of the rows. Only the resume of a run from 0.1.0 needs it.
 
     Returns:
         Each client's row indices, in random order.
@@ -85,13 +77,10 @@ def dirichlet(
     if method not in (None, "by_label", "sequential"):
         raise DataError(f"method = {method!r}", 'give "by_label" or "sequential"')
     keyed = [(_key(label, rows), np.array(rows)) for label, rows in classes.items()]
-    draw = functools.partial(_draw, keyed, clients, alpha, min_size, seed)
-    if method or _Default.users:
-        return draw(method or "sequential")
-    recent.append(Split(draw, tuple(partitions := draw("by_label"))))
-    while len(recent) > 2 and sum(sum(map(len, each.lists)) for each in list(recent)) > MAX_RECENT_ROWS:
-        recent.popleft()
-    return partitions
+    if method is None:
+        method = "sequential" if _Default.sequential_blocks else "by_label"
+        _Default.has_drawn_by_label |= method == "by_label"
+    return _draw(keyed, clients, alpha, min_size, seed, method)
 
 
 def _draw(
@@ -137,52 +126,34 @@ def by_id(ids: Iterable[Any]) -> dict[Any, list[int]]:
     return _group(ids, "ids")
 
 
-@dataclass
-class Split:
-    """The lists that a call of `dirichlet` without a `method` has returned, and the function that has drawn them."""
-
-    draw: Callable[[Method], list[list[int]]]
-    lists: tuple[list[int], ...]
-
-    @functools.cached_property
-    def sequential(self) -> list[list[int]]:
-        return self.draw("sequential")
-
-
-recent: deque[Split] = deque(maxlen=64)
-"""A program draws its partitions before it names the run to resume, which may have been started with other ones."""
-
-
 class _Default:
-    """The process's state inside `by_default`. Sites in threads share it, as they share the script's lists."""
+    """The state of the calls of `dirichlet` that name no method. Sites in threads share it."""
 
     lock = threading.Lock()
-    users = 0
-    replaced: tuple[tuple[list[int], list[int]], ...] = ()
+    sequential_blocks = 0
+    has_drawn_by_label = False
 
 
 @contextlib.contextmanager
 def by_default(method: Method) -> Iterator[None]:
-    """Apply a federation's `dirichlet` setting during the block: to new calls, and in place to the `recent` lists."""
+    """Give the calls of `dirichlet` during the block the method with which a run was started.
+
+    Raises:
+        DataError: The program has already drawn its partitions with the other method.
+    """
     if method == "by_label":
         yield
         return
+    if _Default.has_drawn_by_label:
+        what = "the run was started with sequential Dirichlet partitions, but this process has drawn others"
+        raise DataError(what, 'pass method="sequential" to each call of partitions.dirichlet, and start it again')
     with _Default.lock:
-        if not _Default.users:
-            pairs = [pair for each in recent for pair in zip(each.lists, each.sequential, strict=True)]
-            _Default.replaced = tuple((rows, rows[:]) for rows, _ in pairs)
-            for rows, sequential in pairs:
-                rows[:] = sequential
-        _Default.users += 1
+        _Default.sequential_blocks += 1
     try:
         yield
     finally:
         with _Default.lock:
-            _Default.users -= 1
-            if not _Default.users:
-                for rows, original in _Default.replaced:
-                    rows[:] = original
-                _Default.replaced = ()
+            _Default.sequential_blocks -= 1
 
 
 def _group(values: Iterable[Any], name: str) -> dict[Any, list[int]]:

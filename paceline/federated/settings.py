@@ -113,7 +113,7 @@ class Settings:
     seed: int = 0
     """The seed of client sampling and local training. Privacy noise and masks never depend on it."""
     dirichlet: Literal["by_label", "sequential"] = "by_label"
-    """The method of the script's calls of `partitions.dirichlet` that name none."""
+    """How the run's `partitions.dirichlet` has drawn its data. A resume of a run from 0.1.0 sets it."""
     name: str = ""
     """The name of the run folder; by default the time and the algorithm."""
     runs: str = "runs"

@@ -9,7 +9,6 @@ from safetensors.torch import load_file
 from paceline import cli, federated
 from paceline.errors import DataError
 from paceline.federated.privacy import epsilon
-from paceline.utils.log import notice
 from tests.compat import record
 from tests.compat import record_federation as recorded
 
@@ -52,8 +51,8 @@ def test_a_paused_simulation_resumes_and_attempts_its_void_rounds_again(runs):
 
 
 @pytest.fixture
-def plain(tmp_path):
-    notice.cache_clear()
+def plain(tmp_path, monkeypatch):
+    monkeypatch.setattr(federated.partitions._Default, "has_drawn_by_label", False)  # as in a new process
     return record.unpack("5ff8729", "federation", tmp_path)
 
 
@@ -63,12 +62,13 @@ def resume(folder, data, rounds=8):
 
 @pytest.mark.parametrize("name", ["sampled", "void", "poisson", "uniform"])
 def test_an_earlier_simulation_resumes_with_its_own_partitions_and_void_rounds(plain, name):
-    rows = recorded.split()
+    rows = recorded.split(method="sequential")
+    assert rows == json.loads((plain / "expected.json").read_text())["partitions"]
     resume(plain / name, rows, rounds=5)
     run = resume(plain / name, rows)
     torch.testing.assert_close(run.weights(), load_file(plain / f"{name}.safetensors"))
     assert [each["round"] for each in run.rounds] == list(range(1, 9))
-    assert rows == recorded.split() == recorded.split(method="by_label")
+    assert rows != recorded.split() == recorded.split(method="by_label")
 
 
 def test_partitions_that_the_train_function_draws_are_the_runs_own(plain):
@@ -76,26 +76,20 @@ def test_partitions_that_the_train_function_draws_are_the_runs_own(plain):
     torch.testing.assert_close(run.weights(), load_file(plain / "sampled.safetensors"))
 
 
-def test_copies_of_other_partitions_are_refused_until_the_method_is_named(plain):
+@pytest.mark.parametrize("name", ["sampled", "uniform"])
+def test_other_partitions_are_refused_before_the_run_changes(plain, name):
+    settings = (plain / name / "federation.toml").read_text()
     with pytest.raises(DataError, match='method="sequential"'):
-        resume(plain / "sampled", [recorded.ROWS[rows] for rows in recorded.split()])
-    partitions = recorded.split(method="sequential")
-    assert partitions == json.loads((plain / "expected.json").read_text())["partitions"]
-    run = resume(plain / "sampled", [recorded.ROWS[rows] for rows in partitions])
-    torch.testing.assert_close(run.weights(), load_file(plain / "sampled.safetensors"))
-
-
-def test_partitions_that_no_weight_can_confirm_get_a_warning(plain, caplog):
-    resume(plain / "uniform", [recorded.ROWS[rows] for rows in recorded.split()], rounds=4)
-    assert 'pass method="sequential"' in caplog.text
+        resume(plain / name, [recorded.ROWS[rows] for rows in recorded.split()])
+    assert (plain / name / "federation.toml").read_text() == settings
 
 
 @pytest.mark.parametrize("name", ["private-void", "private-whole"])
 def test_an_earlier_private_simulation_ends_with_its_own_epsilon(plain, name):
     expected = json.loads((plain / "expected.json").read_text())["epsilon"][name]
-    assert resume(plain / name, recorded.split()).epsilon == pytest.approx(expected)
+    assert resume(plain / name, recorded.split(method="sequential")).epsilon == pytest.approx(expected)
 
 
 def test_a_stored_credit_that_kept_state_voids_is_taken_back(plain):
-    run = resume(plain / "private-fixed", recorded.split())
+    run = resume(plain / "private-fixed", recorded.split(method="sequential"))
     assert run.epsilon == pytest.approx(epsilon(recorded.NOISE_MULTIPLIER, 1, 8))

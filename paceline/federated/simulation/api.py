@@ -19,7 +19,7 @@ from paceline.federated.messages import Finish
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import CHECKPOINT, SIMULATION, RunFolder, stored_settings
 from paceline.federated.settings import SYNONYMS, Settings
-from paceline.federated.simulation import pool, ray_pool, stored_partitions
+from paceline.federated.simulation import pool, ray_pool
 from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
 from paceline.federated.simulation.options import PLACEMENT, Options
@@ -129,7 +129,6 @@ def simulate(
             temporary.write_text(json.dumps(record), "utf-8")
         if progress:
             folder.listeners.append(Progress(resolved))
-        stored_partitions.guard(folder, names)
         try:
             _drive(folder, clients)
         except KeyboardInterrupt, PacelineError:

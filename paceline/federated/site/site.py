@@ -280,8 +280,6 @@ class Site:
     def _run(self, task: m.Task, settings: Settings, state: State, is_logged: bool = True) -> Session:
         """Call the train function once."""
         garbage.collect()
-        if self._server and settings.dirichlet == "sequential" and partitions.recent:
-            notice(partitions.REDRAWN)
         chosen = seeds.choose(task, self._seed, settings.seed, self.store)
         session = Session(task, settings, state, chosen, self._log if is_logged else None, self.limits.min_count)
         args = {**task.args, **settings.scheduled(task.round), **self._args}
