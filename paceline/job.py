@@ -424,7 +424,9 @@ class Job:
     @property
     def when_lost(self) -> str:
         """`on_failure` with "auto" resolved: "stop", "continue" or "restart"."""
-        return ("restart" if self.is_open or self.replicas else "stop") if self.on_failure == "auto" else self.on_failure
+        return (
+            ("restart" if self.is_open or self.replicas else "stop") if self.on_failure == "auto" else self.on_failure
+        )
 
     @property
     def restarts_servers(self) -> bool:

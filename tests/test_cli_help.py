@@ -28,9 +28,7 @@ def help_of(width: int) -> dict[str, str]:
 @pytest.mark.parametrize("width", [80, 140])
 def test_the_defaults_shown_are_the_defaults(width: int) -> None:
     found = help_of(width)
-    assert sorted(found) == sorted(
-        field.name.replace("_", "-") for field in dataclasses.fields(Job)
-    )
+    assert sorted(found) == sorted(field.name.replace("_", "-") for field in dataclasses.fields(Job))
     given = [(flag, re.search(r"\[default: ([^]]+)\]", text)) for flag, text in found.items()]
     sets = tuple(f"{flag.replace('-', '_')}={default[1]}" for flag, default in given if default)
     assert len(sets) > 15

@@ -89,9 +89,7 @@ def shown() -> Group:
         rows = Table.grid(padding=(0, 2, 0, 0))
         rows.add_column(no_wrap=True)
         for name in names:
-            flag = Text.assemble(
-                (f"--{name.replace('_', '-')}", "cyan"), FORMS.get(name, _form(types[name]))
-            )
+            flag = Text.assemble((f"--{name.replace('_', '-')}", "cyan"), FORMS.get(name, _form(types[name])))
             rows.add_row(flag, _described(docs.get(name, ""), _choices(types[name]), _default(fields[name])))
         panels.append(Panel(rows, title=f"Settings: {title}", title_align="left"))
     note = (

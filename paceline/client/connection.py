@@ -256,12 +256,3 @@ class Client(ServerLinks):
     def is_group_stale(self) -> bool:
         """Whether an event has aborted this worker's all-reduce group, and the main thread has not handled it yet."""
         return self.protocol.timed_out or self.protocol.has_new_group or self.error is not None
-
-    # Released names, which custom exchanges may use.
-    hold = run
-    persist = retry
-    place = property(lambda self: self.protocol)
-    tell = send
-    heard = poll
-    tell_server = ServerLinks.send_to_server
-    tell_shards = ServerLinks.send_to_shards

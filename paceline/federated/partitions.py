@@ -18,7 +18,6 @@ __all__ = ["by_id", "dirichlet", "iid"]
 Method = Literal["by_label", "sequential"]
 
 
-
 def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> list[list[int]]:
     """Split rows at random into partitions whose sizes differ by at most one.
 

@@ -101,8 +101,6 @@ class Layout:
     table_optimizers: tuple[int, ...] = ()
     """The optimizer group of each sparse table. Every table has rows on every shard."""
 
-    pieces = property(lambda self: self.chunks)  # for legacy custom exchanges
-
     @property
     def tables(self) -> int:
         """The number of sparse tables."""

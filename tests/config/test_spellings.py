@@ -1,16 +1,14 @@
 """Settings as people type them, input limits, and warnings about overridden settings."""
 
-import dataclasses
-
 import pytest
 
-from paceline import Job, cli
+from paceline import cli
 from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.training import job_from_arguments
 from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS
 from paceline.errors import JobError, SettingWarning
-from paceline.job import job, load, to_table, to_toml, with_sets
+from paceline.job import job, to_table, to_toml, with_sets
 from paceline.utils.user_input import MAX_FILE_BYTES
 
 SAME = [

@@ -20,7 +20,9 @@ class Run:
     """The coordinator's messages stay `in_flight` until the leader waits."""
 
     def __init__(self, policy: Policy | None = None, has_lease: bool = False, saves_every: int = 0) -> None:
-        self.state = RunState(1, 1, policy or BSP(), "fixed", lease_s=10, start_s=20, on_failure="restart", piece_bytes=4)
+        self.state = RunState(
+            1, 1, policy or BSP(), "fixed", lease_s=10, start_s=20, on_failure="restart", piece_bytes=4
+        )
         self.state.checkpoints.every_updates = saves_every
         self.coordinator, self.protocol = Coordinator(self.state), WorkerProtocol()
         self.reports, self.steps = StepReports(self.protocol, not has_lease, saves_every), 0

@@ -97,12 +97,15 @@ def test_workers_start_again_however_they_died_but_not_after_an_error(tmp_path: 
     started = Counter(e["name"] for e in read(run.folder / "events" / "launcher.jsonl") if e["kind"] == "spawn")
     assert started == {"server-0": 1, "worker-0": 2, "worker-1": 2, "worker-2": 2}
     with pytest.raises(TrainError, match="a bug"):
-        paceline.launch(trains.raises, **settings(tmp_path, name="raises", on_failure="restart", args={"when": "after"}))
+        paceline.launch(
+            trains.raises, **settings(tmp_path, name="raises", on_failure="restart", args={"when": "after"})
+        )
     assert len(pids(tmp_path / "raises")) == 4
 
 
 @pytest.mark.parametrize(
-    ("on_failure", "ends", "error"), [("stop", 1, "code 3"), ("continue", 1, ""), ("restart", 1, ""), ("restart", 99, "3")]
+    ("on_failure", "ends", "error"),
+    [("stop", 1, "code 3"), ("continue", 1, ""), ("restart", 1, ""), ("restart", 99, "3")],
 )
 def test_a_worker_that_dies_while_the_script_is_loaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_failure: str, ends: int, error: str
@@ -110,7 +113,9 @@ def test_a_worker_that_dies_while_the_script_is_loaded(
     """It ends the run at once, is left behind, or is started again; but not for ever."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "ends").write_text(str(ends))
-    begin = functools.partial(paceline.launch, ends_early.fit, **settings(tmp_path, on_failure=on_failure, start_s=1000))
+    begin = functools.partial(
+        paceline.launch, ends_early.fit, **settings(tmp_path, on_failure=on_failure, start_s=1000)
+    )
     if error:
         with pytest.raises(PacelineError, match=error):
             begin()

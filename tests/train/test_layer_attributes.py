@@ -68,6 +68,8 @@ def switches_dropout_off(worker: Any) -> None:
 
 def test_a_restarted_worker_keeps_dropout_off(tmp_path: Path) -> None:
     args = {"folder": str(tmp_path), "deaths": ["step 5"]}
-    run = paceline.launch(switches_dropout_off, workers=1, on_failure="restart", args=args, runs=tmp_path, progress=False)
+    run = paceline.launch(
+        switches_dropout_off, workers=1, on_failure="restart", args=args, runs=tmp_path, progress=False
+    )
     assert (tmp_path / "step 5").exists()
     assert run.weights()["1.weight"].item() == -6

@@ -198,8 +198,6 @@ class EventLoop:
         finally:
             self._lock.acquire()
 
-    away = run_blocking  # the released name
-
     def drive(self, until: Callable[[], Any]) -> Any:
         """Run the loop in the calling thread until `until()` returns a true value, and return that value."""
         self._driven = self._has_driver = True

@@ -5,7 +5,7 @@ Header, little-endian, 24 bytes: magic "PCLN", version (1 byte), flags (1), two 
 length (8), CRC-32 of the preceding fields and the metadata (4). The payload's integrity is left to the transport.
 
 The flag `DISTANT` says that the sender knows of a long round trip, and accepts keep-warm frames (see `distant.py`).
-Such a frame is only a header with that flag. Older releases ignore the flags and set none, so they are never sent one.
+Such a frame is only a header with that flag.
 """
 
 import struct

@@ -3,7 +3,7 @@
 Read `apply.py`, then `plan.py`, `splitting.py` and `verification.py`, which choose, apply and test the split.
 """
 
-from paceline.split.tensor.apply import allow_mixed_parameters, apply_tensor_parallel
+from paceline.split.tensor.apply import apply_tensor_parallel
 from paceline.split.tensor.layers import TensorSplit
 
-__all__ = ["TensorSplit", "allow_mixed_parameters", "apply_tensor_parallel"]
+__all__ = ["TensorSplit", "apply_tensor_parallel"]

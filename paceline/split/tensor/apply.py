@@ -1,11 +1,8 @@
 """The entry point of tensor parallelism."""
 
-from contextlib import ExitStack
 from typing import Any
 
-import torch
 from torch import nn
-from torch.distributed.tensor.experimental import implicit_replication
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ModelError
@@ -68,14 +65,3 @@ def _reject_attention_weights(model: Any, args: tuple[Any, ...], kwargs: dict[st
     """Hugging Face models collect these from inside their blocks, where the comparison does not see them."""
     if kwargs.get("output_attentions", model.config.output_attentions):
         raise ModelError("output_attentions=True would return only one tensor rank's heads", "use `fsdp` instead")
-
-
-def allow_mixed_parameters(optimizer: torch.optim.Optimizer) -> None:
-    """Treat plain parameters as replicated during each step.
-
-    With `foreach=True`, the default on GPUs, or `fused=True`, one operator receives a whole parameter group. DTensor
-    otherwise rejects the plain tensors in it.
-    """
-    scope = ExitStack()
-    optimizer.register_step_pre_hook(lambda *_: scope.enter_context(implicit_replication()))
-    optimizer.register_step_post_hook(lambda *_: scope.close())
