@@ -424,9 +424,9 @@ class Job:
     @property
     def when_lost(self) -> str:
         """`on_failure` with "auto" resolved: "stop", "continue" or "restart"."""
-        return (
-            ("restart" if self.is_open or self.replicas else "stop") if self.on_failure == "auto" else self.on_failure
-        )
+        if self.on_failure != "auto":
+            return self.on_failure
+        return "restart" if self.is_open or self.replicas else "stop"
 
     @property
     def restarts_servers(self) -> bool:

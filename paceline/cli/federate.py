@@ -20,7 +20,6 @@ from paceline.config.values import convert, field_types
 from paceline.errors import JobError, Suspended
 from paceline.federated import FederatedRun, Limits, Settings
 from paceline.federated.deployment.site_file import limits_from
-from paceline.federated.settings import SYNONYMS
 from paceline.federated.simulation import Options
 from paceline.job import toml_value
 from paceline.launching.processes.setup import fast_exit
@@ -41,9 +40,7 @@ Argv = Annotated[str, Parameter(show=False, help="The words after `--`, as JSON.
 Json = Annotated[bool, Parameter(name="--json", negative=(), help="Print JSON instead of text.")]
 Resume = Annotated[str, Parameter(help="Continue this run, runs/NAME, after its last closed round.")]
 Listen = Annotated[str, Parameter(help="HOST:PORT, as 0.0.0.0:7000; default: only this host can join.")]
-Address = Annotated[
-    str, Parameter(alias="--advertise", help="What sites dial, as HOST or HOST:PORT; default: all addresses.")
-]
+Advertise = Annotated[str, Parameter(help="What sites dial, as HOST or HOST:PORT; default: all addresses.")]
 
 OWN_FLAGS = ("script", "argv", "args", "schedule", "dirichlet")
 """The settings that the commands declare themselves, and one that only a stored run sets."""
@@ -56,8 +53,7 @@ def _flags(declared: type, without: Collection[str] = ()) -> Callable[[Command],
         parameters = [p for p in inspect.signature(command).parameters.values() if p.kind != p.VAR_KEYWORD]
         for name, text in settings_help.field_help(declared).items():
             if name not in without:
-                names = [name, *(synonym for synonym, meant in SYNONYMS.items() if meant == name)]
-                flag = Parameter([f"--{each.replace('_', '-')}" for each in names], help=text, group=declared.__name__)
+                flag = Parameter(help=text, group=declared.__name__)
                 is_switch = field_types(declared)[name] in (bool, bool | None)
                 hint: Any = Annotated[bool | None, flag] if is_switch else Annotated[str | None, flag]
                 parameters.append(
@@ -104,20 +100,20 @@ def simulate(
     _show(federated.simulate(**settings), json_)
 
 
-@app.command(alias="enroll")
+@app.command
 def enrol(
     folder: str,
     /,
     *,
     sites: Annotated[list[str] | None, Parameter(negative=(), help="Names to create keys for, as north,south.")] = None,
     listen: Listen = "",
-    address: Address = "",
+    advertise: Advertise = "",
 ) -> None:
     """Create the server's certificate and the sites' keys once, for all studies, and print the key files' paths.
 
-    FOLDER is what `serve --enrolment` takes. An existing one keeps its keys. The command is also spelled `enroll`.
+    FOLDER is what `serve --enrolment` takes. An existing one keeps its keys.
     """
-    for file in federated.enrol(folder, sites=",".join(sites or ()), listen=listen, address=address).values():
+    for file in federated.enrol(folder, sites=",".join(sites or ()), listen=listen, advertise=advertise).values():
         print(file)
 
 
@@ -127,9 +123,7 @@ def serve(
     file: str = "",
     /,
     *,
-    enrolment: Annotated[
-        str, Parameter(alias="--enrollment", help="The folder of `enrol`, or an earlier run; default: new keys.")
-    ] = "",
+    enrolment: Annotated[str, Parameter(help="The folder of `enrol`, or an earlier run; default: new keys.")] = "",
     sites: Annotated[
         list[str] | None,
         Parameter(negative=(), help="Names to create keys for, as north,south, or to select from the enrolment."),
@@ -138,7 +132,7 @@ def serve(
     args: Args = None,
     schedule: Schedule = None,
     listen: Listen = "",
-    address: Address = "",
+    advertise: Advertise = "",
     lease_s: Annotated[str, Parameter(help="The silence after which a link counts as dead; default: 120s.")] = "",
     timeout_s: Annotated[str, Parameter(help="The longest wait for sites to connect or answer; default: 1h.")] = "",
     max_model_bytes: Annotated[str, Parameter(help="The largest initial model; default: 16GB.")] = "",
@@ -157,7 +151,7 @@ def serve(
     settings |= _merged(settings, resume, args=args, schedule=schedule)
     if settings.get("args") and not (args or enrolment or resume or settings.keys() & {"schedule", "enrolment"}):
         settings.setdefault("check", None)  # A file's args may be meant for its simulation only.
-    own = {"listen": listen, "address": address, "lease_s": lease_s, "max_model_bytes": max_model_bytes}
+    own = {"listen": listen, "advertise": advertise, "lease_s": lease_s, "max_model_bytes": max_model_bytes}
     own |= {"sites": ",".join(sites or ()), "resume": resume, "timeout_s": timeout_s}
     own |= {"enrolment": enrolment, "script": script}
     with _stderr_without_blocking():
@@ -246,7 +240,7 @@ def _read(target: str) -> dict[str, Any]:
     if not target.lower().endswith(".toml"):
         return {"script": target} if target else {}
     known = [*field_types(Settings), *field_types(Options), *inspect.signature(federated.serve).parameters]
-    table = {canonical(key, known, SYNONYMS): value for key, value in read_toml(target, "federation file").items()}
+    table = {canonical(key, known): value for key, value in read_toml(target, "federation file").items()}
     script, colon, function = str(table.get("script", "")).partition(":")
     if (beside := Path(target).parent / script).is_file():
         table["script"] = f"{beside}{colon}{function}"
@@ -254,15 +248,7 @@ def _read(target: str) -> dict[str, Any]:
 
 
 def _parsed(args: dict[str, str] | None) -> dict[str, Any]:
-    return {name.replace("-", "_"): _value(text) for name, text in (args or {}).items()}
-
-
-def _value(text: str) -> Any:
-    """Read a flag's value as TOML, in which numbers may also be written as .1 and 1., or else as text."""
-    if not isinstance(value := toml_value(text), str):
-        return value
-    padded = toml_value(re.sub(r"(?<![\w.])\.(?=\d)", "0.", re.sub(r"(?<=\d)\.(?![\w.])", ".0", text)))
-    return value if isinstance(padded, str) else padded
+    return {name.replace("-", "_"): toml_value(text) for name, text in (args or {}).items()}
 
 
 def _merged(settings: dict[str, Any], resume: str, **tables: dict[str, str] | None) -> dict[str, Any]:
@@ -282,8 +268,8 @@ def _rule(text: str) -> tuple[str, Any]:
         raise JobError(f"--allow {text}", 'write it as NAME=RULE, such as args.lr=0..1 or "args.lr=*"')
     if rule == "*" or re.fullmatch(r"[-+\d.e]*\.\.[-+\d.e]*", rule):
         return name.replace("-", "_"), rule
-    value = _value(rule)
-    return name.replace("-", "_"), value if isinstance(value, list | dict) else list(map(_value, rule.split(",")))
+    value = toml_value(rule)
+    return name.replace("-", "_"), value if isinstance(value, list | dict) else list(map(toml_value, rule.split(",")))
 
 
 @contextlib.contextmanager

@@ -131,6 +131,9 @@ def parse(text: str) -> Via:
     Shared()
     """
     kind, _, setting = text.partition(":")
+    if kind == "ddp":
+        fix = "did you mean 'allreduce'? A program that is written for torchrun needs `paceline run --ddp`"
+        raise JobError(f"via = {text!r}", fix)
     if kind not in KINDS:
         raise JobError(f"via = {text!r}", nearest(kind, list(KINDS)))
     cls = KINDS[kind]

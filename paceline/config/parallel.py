@@ -24,7 +24,6 @@ WHOLE_MODEL_KEYS = ("shares", "turns")
 """With these, each machine holds the whole model."""
 
 MAX_RANKS = 65_536
-SYNONYMS = {"pp": "pipeline", "tp": "tensor", "tp_plan": "tensor_plan"}
 
 
 @dataclass(frozen=True)
@@ -129,13 +128,13 @@ class Parallel:
 
 def canonical_key(typed: str) -> str:
     """Return the field of `Parallel` that `typed` spells, or else `typed` itself."""
-    return canonical(typed, values.field_types(Parallel), SYNONYMS)
+    return canonical(typed, values.field_types(Parallel))
 
 
 def given_settings(value: Any) -> dict[str, Any]:
     """Return the settings that a table or a short form names, under their field names. Raises JobError.
 
-    >>> given_settings("PP=2, micro-batches=8")
+    >>> given_settings("Pipeline=2, micro-batches=8")
     {'pipeline': '2', 'micro_batches': '8'}
     """
     if isinstance(value, Parallel):

@@ -9,7 +9,6 @@ from paceline.errors import JobError, nearest
 from paceline.utils.user_input import canonical
 
 Placement = Literal["dedicated", "colocated", "spread"]
-SYNONYMS = {"collocated": "colocated"}
 
 
 @dataclass(frozen=True)
@@ -30,7 +29,7 @@ class Servers:
     def __post_init__(self) -> None:
         if type(self.count) is not int or self.count < 0:
             raise JobError(f"servers.count = {self.count!r}", "give a number of servers, 1 or more")
-        object.__setattr__(self, "placement", canonical(str(self.placement), get_args(Placement), SYNONYMS))
+        object.__setattr__(self, "placement", canonical(str(self.placement), get_args(Placement)))
         if self.placement not in get_args(Placement):
             fix = nearest(str(self.placement), list(get_args(Placement)))
             raise JobError(f"servers.placement = {self.placement!r}", fix)

@@ -16,24 +16,15 @@ from paceline.policies import REGISTRY, Policy, find, settings
 from paceline.utils.user_input import canonical
 
 SYNONYMS = {
-    "when": {"sync": "bsp", "synchronous": "bsp", "async": "asp", "asynchronous": "asp", "stale-synchronous": "ssp"},
-    "via": {
-        "server": "servers", "ps": "servers", "parameter-server": "servers", "parameter-servers": "servers",
-        "ddp": "allreduce", "hogwild": "shared", "shared-memory": "shared",
-    },
     "codec": {
         "fp16": "half", "float16": "half", "bf16": "half:bf16", "bfloat16": "half:bf16", "off": "none",
         "16bit": "int16", "4bit": "int4", "2bit": "int2", "1bit": "sign",
     },
     "tls": {"true": "on", "yes": "on", "false": "off", "no": "off"},
-    "merge": {"average": "mean", "avg": "mean"},
-    "overlap": {"off": "none", "false": "none"},
-    "precision": {
-        "float32": "fp32", "none": "fp32", "off": "fp32", "no": "fp32", "bfloat16": "bf16", "bf16-mixed": "bf16",
+    "precision": {  # A script may pass on what it gives to PyTorch, accelerate or Lightning.
+        "float32": "fp32", "none": "fp32", "no": "fp32", "bfloat16": "bf16", "bf16-mixed": "bf16",
         "float16": "fp16", "half": "fp16", "16-mixed": "fp16",
     },
-    "log_with": {"": "none", "off": "none", "false": "none"},
-    "link": {"shared-memory": "shm"},
 }  # fmt: skip
 BOOLEANS = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 FIXES: dict[Any, str] = {
@@ -96,7 +87,7 @@ def _from_text(name: str, kind: Any, text: str) -> Any:
     if name in ("hosts", "env"):
         return [each.strip() for each in text.split(",")] if text.strip() else []
     if name == "via":
-        return short_form(text, backends.KINDS, SYNONYMS["via"])
+        return short_form(text, backends.KINDS, {})
     if name == "network":
         return re.sub(r",\s*(?=[\d.]+\s*[mu]?s\b)", " ", text)  # "100mbit, 20ms"
     if kind is float and re.fullmatch(r"\.\d+|\d+\.", text):
@@ -139,7 +130,7 @@ def policy(value: Any) -> Policy:
         kind = str(given.pop("kind"))
     else:
         raise JobError(f"when = {value!r}", f'give "ssp:3", or a table whose kind is one of {", ".join(REGISTRY)}')
-    cls = find(canonical(kind, REGISTRY, SYNONYMS["when"]))
+    cls = find(canonical(kind, REGISTRY))
     types, defaults = field_types(cls), settings(cls)  # type: ignore[arg-type]
     shown = [key if default is dataclasses.MISSING else f"{key}={default}" for key, default in defaults.items()]
     signature = f"its settings: {', '.join(shown) or 'none'}"
@@ -161,7 +152,7 @@ def policy(value: Any) -> Policy:
 def label(value: Policy) -> str:
     """Return a policy's short form, which `policy` reads back. Trailing defaults are omitted, except for integers.
 
-    >>> label(policy("ssp:3")), label(policy("asp:compensate")), label(policy("sync"))
+    >>> label(policy("ssp:3")), label(policy("asp:compensate")), label(policy("bsp"))
     ('ssp:3', 'asp:compensate', 'bsp')
     """
     shown = [(getattr(value, f.name), f.default) for f in dataclasses.fields(value)]

@@ -34,9 +34,9 @@ MAGNITUDES = {**DECIMAL, "B": 1e9, "bn": 1e9, "thousand": 1e3, "million": 1e6, "
 SYNONYMS = {
     "float64": "fp64", "double": "fp64", "float32": "fp32", "float": "fp32", "tfloat32": "tf32", "float16": "fp16",
     "half": "fp16", "bfloat16": "bf16", "mixed": "mixed16", "bf16-mixed": "mixed16", "fp16-mixed": "mixed16",
-    "16-mixed": "mixed16", "8bit": "int8", "4bit": "int4", "1bit": "sign", "sync": "bsp", "async": "asp",
+    "16-mixed": "mixed16", "8bit": "int8", "4bit": "int4", "1bit": "sign",
     "true": "yes", "on": "yes", "false": "no", "off": "no", "gaussian": "normal", "exp": "exponential",
-    "square-root": "sqrt", "zb-h1": "zero-bubble", "collocated": "colocated", "speed": "time", "price": "cost",
+    "square-root": "sqrt", "zb-h1": "zero-bubble", "speed": "time", "price": "cost",
     "16bit": "int16", "2bit": "int2",
 }  # fmt: skip
 MAX_LIST_ITEMS = 2000

@@ -16,8 +16,6 @@ from paceline.federated import algorithms
 from paceline.federated.secure_aggregation.fixed_point import FixedPoint
 from paceline.utils.user_input import canonical, read_toml
 
-SYNONYMS = {"deadline": "deadline_s", "strategy": "algorithm", "num_rounds": "rounds", "num_clients": "clients"}
-
 NOT_SENT = ("script", "argv", "args", "initial_weights", "name", "runs", "log_with")
 """The settings that stay on the machine where they were given."""
 
@@ -190,7 +188,7 @@ class Settings:
     def from_table(cls, table: Mapping[str, Any]) -> Settings:
         """Build settings from keys in any spelling, such as "Local-Steps". Later keys win. Raises JobError."""
         names = list(values.field_types(Settings))
-        given = {key if key in names else canonical(key, names, SYNONYMS): value for key, value in table.items()}
+        given = {key if key in names else canonical(key, names): value for key, value in table.items()}
         for key, value in given.items():
             if key not in names:
                 if key in ("preset", "parallel", "machines") or jobs.is_parallel_key(key):

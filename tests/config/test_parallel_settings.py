@@ -28,7 +28,7 @@ def test_all_spellings_agree(tmp_path):
     for job in (
         jobs.load(file),
         jobs.job(parallel=str(expected)),
-        jobs.job(parallel={"PP": 2, "microbatches": "8"}, schedule="1F1B", blocks=["a", "b.c"]),
+        jobs.job(parallel={"Pipeline": 2, "microbatches": "8"}, schedule="1F1B", blocks=["a", "b.c"]),
         from_flags("--pipeline 2 --parallel.micro-batches 8 --schedule=1f1b --blocks a,b.c"),
     ):
         assert job.parallel == expected
@@ -56,7 +56,7 @@ def test_precision_and_recompute():
         ({"parallel": 2}, "give a table"),
         ({"parallel": {"pipline": 2}}, "did you mean 'pipeline'"),
         ({"pipline": 2}, "did you mean 'pipeline'"),
-        ({"parallel": "pp=2,pipeline=3"}, "give it once"),
+        ({"parallel": "Pipeline=2,pipeline=3"}, "give it once"),
         ({"fsdp": 0}, "parallel.fsdp = 0"),
         ({"fsdp": True}, "whole number"),
         ({"tensor": 1.5}, "whole number"),

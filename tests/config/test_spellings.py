@@ -1,5 +1,7 @@
 """Settings as people type them, input limits, and warnings about overridden settings."""
 
+import re
+
 import pytest
 
 from paceline import cli
@@ -12,9 +14,9 @@ from paceline.job import job, to_table, to_toml, with_sets
 from paceline.utils.user_input import MAX_FILE_BYTES
 
 SAME = [
-    ("when", "Sync", "bsp"), ("when", "ASYNC: Inverse", "asp:inverse"), ("when", "quorum:1,100ms", "quorum:1,0.1"),
+    ("when", "BSP", "bsp"), ("when", "ASP: Inverse", "asp:inverse"), ("when", "quorum:1,100ms", "quorum:1,0.1"),
     ("when", "SSP:Slack=2", "ssp:2"), ("via", "All_Reduce", "allreduce"), ("via", "Gossip:RING", "gossip:ring"),
-    ("via", "parameter server", "servers"), ("codec", "Top-K:1%", "topk:1%"), ("codec", "BF16", "half:bf16"),
+    ("via", "Servers", "servers"), ("codec", "Top-K:1%", "topk:1%"), ("codec", "BF16", "half:bf16"),
     ("codec", "None", "none"), ("codec_down", "INT8", "int8"), ("preset", "Local_SGD", "local-sgd"),
     ("lease_s", "2 min", 120), ("piece_bytes", "4MB", 4_000_000), ("link_bits_per_s", "20mbit", 2e7),
     ("workers", "2-8", "2:8"), ("servers", "Co-located", "colocated"), ("tls", "true", "on"), ("every", "AUTO", "auto"),
@@ -27,6 +29,23 @@ SAME = [
 def test_spellings_mean_the_same_as_keyword_and_flag(key, typed, clean):
     flag = f"{key.upper().replace('_', '-')}={typed}"
     assert job(**{key: typed}) == job(**with_sets({}, (flag,))) == job(**{key: clean})
+
+
+@pytest.mark.parametrize(
+    ("settings", "fix"),
+    [
+        ({"via": "ddp"}, "did you mean 'allreduce'.* --ddp"),
+        ({"via": "server"}, "did you mean 'servers'"),
+        ({"when": "async"}, "did you mean 'asp'"),
+        ({"servers": "collocated"}, "colocated"),
+        ({"tp_plan": {}}, "did you mean 'tensor_plan'"),
+    ],
+    ids=str,
+)
+def test_another_name_gets_a_suggestion(settings, fix):
+    with pytest.raises(JobError) as raised:
+        job(**settings)
+    assert re.search(fix, raised.value.fix)
 
 
 def test_outer_class_names_keep_pytorch_defaults():

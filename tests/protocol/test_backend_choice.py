@@ -84,7 +84,7 @@ def test_jobs_that_may_choose_keep_that_when_they_are_stored(settings: dict[str,
 
 
 @pytest.mark.parametrize("settings", [
-    {"via": "servers"}, {"via": "ps"}, {"when": "asp"}, {"servers": 2}, {"servers": "colocated"}, {"workers": "2:4"},
+    {"via": "servers"}, {"when": "asp"}, {"servers": 2}, {"servers": "colocated"}, {"workers": "2:4"},
     {"every": 8}, {"codec": "int8"}, {"codec": "auto"}, {"overlap": "full"}, {"network": "100mbit"},
     {"link_bits_per_s": 1e6}, {"fsdp": 2, "listen": "127.0.0.1:0"},
     {"workers": 1, "on_failure": "restart"},

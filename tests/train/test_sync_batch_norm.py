@@ -208,7 +208,7 @@ def test_a_gradient_penalty_trains_with_each_workers_own_statistics(run):
     assert not torch.equal(weights["1.weight"], network()[1].weight)
 
 
-@pytest.mark.parametrize("settings", [{"when": "async"}, {"every": 2}, {"via": "gossip"}], ids=str)
+@pytest.mark.parametrize("settings", [{"when": "asp"}, {"every": 2}, {"via": "gossip"}], ids=str)
 def test_workers_that_are_not_in_step_warn(run, settings):
     _, warnings = run(lambda worker: fit(worker, 16), **settings)
     assert [each for each in warnings if "SyncBatchNorm" in each] == [said.NOT_IN_STEP]

@@ -28,7 +28,7 @@ LEDGERS = "ledgers.json"
 
 
 def enrol(
-    folder: str | os.PathLike[str], *, sites: Sequence[str] | str = (), listen: str = "", address: str = ""
+    folder: str | os.PathLike[str], *, sites: Sequence[str] | str = (), listen: str = "", advertise: str = ""
 ) -> dict[str, Path]:
     """Create the server's certificate and the sites' keys once, for all studies that `serve` runs with `enrolment`.
 
@@ -39,7 +39,7 @@ def enrol(
         sites: Names to create key files for.
         listen: HOST:PORT on which every study listens, such as "0.0.0.0:7000". By default only this host can join,
             on a port that is free now.
-        address: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
+        advertise: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
 
     Returns:
         The new key files by site. Move each to its site.
@@ -50,11 +50,11 @@ def enrol(
     """
     names, folder = keys.parse_names(sites), keys.enrolment_of(folder)
     exists = (folder / keys.SITES).is_file()
-    if listen or address or not exists:
+    if listen or advertise or not exists:
         if folder_lock.holder(folder):
             raise _in_use(folder)
         listener, credentials = listen_on(
-            keys.read_credentials(folder) if exists else new_credentials(), listen, address
+            keys.read_credentials(folder) if exists else new_credentials(), listen, advertise
         )
         release_port(listener)
         with contextlib.suppress(OSError):  # Writing reports the error.
@@ -83,11 +83,11 @@ def invite(folder: Path, names: Sequence[str]) -> dict[str, Path]:
     return {name: keys.add_site(folder, name) for name in names if name not in known}
 
 
-def listen_on(saved: keys.Credentials, listen: str, address: str) -> tuple[socket.socket, keys.Credentials]:
+def listen_on(saved: keys.Credentials, listen: str, advertise: str) -> tuple[socket.socket, keys.Credentials]:
     """Return the listener, and the credentials with its actual port and the address that sites dial."""
     listen = keys.host_port("listen", listen or saved.listen)
-    address = address or (saved.address if listen == saved.listen else "")
-    given = read_endpoints("address", address, default_port=0) if address else []
+    advertise = advertise or (saved.address if listen == saved.listen else "")
+    given = read_endpoints("advertise", advertise, default_port=0) if advertise else []
     listener, _ = bind(f"tls:{listen}", saved.identity)
     host, bound = listen.rpartition(":")[0].strip("[]"), Endpoint(*listener.getsockname()[:2])
     named = Endpoint(host, bound.port)

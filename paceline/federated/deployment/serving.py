@@ -124,7 +124,7 @@ def serve(
     enrolment: str | os.PathLike[str] = "",
     sites: Sequence[str] | str = (),
     listen: str = "",
-    address: str = "",
+    advertise: str = "",
     resume: str | os.PathLike[str] = "",
     lease_s: float | str | None = None,
     timeout_s: float | str | None = None,
@@ -140,7 +140,7 @@ def serve(
         sites: With `enrolment`, the sites that take part; by default all. Otherwise names to create key files for,
             unless the run knows them. Their number is the default of `clients`.
         listen: HOST:PORT to listen on, such as "0.0.0.0:7000". By default only this host can join.
-        address: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
+        advertise: What sites dial, as HOST or HOST:PORT with commas. By default, all addresses that `listen` covers.
         resume: A run folder to continue, with its settings, address, enrolment and sites.
         lease_s: The silence after which either side gives up a link; by default 120 s.
         timeout_s: The longest wait for enough sites to connect, or for a site's answer beyond `deadline_s`; by
@@ -185,13 +185,13 @@ def serve(
                 saved = keys.read_credentials(run)
         else:
             saved, settings = enrolments.new_credentials(), {"clients": len(names) or Settings.clients} | settings
-        listener, credentials = enrolments.listen_on(replace(saved, **changes), listen, address)
+        listener, credentials = enrolments.listen_on(replace(saved, **changes), listen, advertise)
         resources.enter_context(listener)
         opened = RunFolder.reopen(run, True, **settings) if run else RunFolder.create(Settings.from_table(settings))
         folder = resources.enter_context(opened)
         logger.info("serving %s at %s; expected sites: %d", folder.path, credentials.address, folder.settings.clients)
         if record:
-            changes |= {"listen": credentials.listen, "address": credentials.address} if listen or address else {}
+            changes |= {"listen": credentials.listen, "address": credentials.address} if listen or advertise else {}
             keys.write(folder.path / keys.STUDY, replace(record, changes=record.changes | changes))
         used = shared if record else _enrol_in(folder.path, credentials, names)
         _note_last_study(used.folder, folder.path)

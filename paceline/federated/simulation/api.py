@@ -18,7 +18,7 @@ from paceline.federated.boundary import Limits
 from paceline.federated.messages import Finish
 from paceline.federated.report import FederatedRun, Progress
 from paceline.federated.run_folder import CHECKPOINT, SIMULATION, RunFolder, stored_settings
-from paceline.federated.settings import SYNONYMS, Settings
+from paceline.federated.settings import Settings
 from paceline.federated.simulation import pool, ray_pool
 from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
@@ -156,7 +156,7 @@ def _split_keywords(keywords: dict[str, Any]) -> tuple[dict[str, Any], dict[str,
     """Return the settings and the options under their canonical names."""
     settings, options = ([each.name for each in dataclasses.fields(kind)] for kind in (Settings, Options))
     known = settings + options
-    given = {key if key in known else canonical(key, known, SYNONYMS): value for key, value in keywords.items()}
+    given = {key if key in known else canonical(key, known): value for key, value in keywords.items()}
     if unknown := [key for key in given if key not in known]:
         raise JobError(f"unknown setting {unknown[0]!r}", nearest(unknown[0], known))
     return {key: given[key] for key in settings if key in given}, {key: given[key] for key in options if key in given}

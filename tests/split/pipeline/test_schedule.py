@@ -93,6 +93,7 @@ def test_the_cuts_are_optimal(costs, fixed, slowdowns):
 
 def test_explicit_cuts_are_validated():
     assert parse("pipeline=3,cuts=2,5").cuts == (2, 5)
-    for text in ("cuts=2", "pp=2,cuts=0", "pp=3,cuts=4,2", "pp=2,cuts=1,2", "pp=2,schedule=interleaved,cuts=2"):
+    of_two = [f"pipeline=2,{rest}" for rest in ("cuts=0", "cuts=1,2", "schedule=interleaved,cuts=2")]
+    for text in ("cuts=2", "pipeline=3,cuts=4,2", *of_two):
         with pytest.raises(JobError, match=r"parallel\.cuts"):
             parse(text)
