@@ -162,33 +162,54 @@ class Chooser:
         return self._mesh.size > 1 or self._predicted_s is not None
 
     def on_step(self, by_rank: Sequence[StepTimes]) -> None:
+        """Take each rank's times of a step, and review the way if they call for that."""
         self._steps += 1
         self.announcer.steps = self._steps
         # Without trials, only the second step shows whether a pass fits beside the optimizer's state.
         if self._steps > 1 or (self._profile is not None and not self._profile.is_outline):
             self._memory.end_restarts()
-        if (profile := self._profile) is None or self._cause:
+        if self._profile is None or self._cause:  # The next pass chooses anyway.
             return
         way = self._arrangement.way
-        step_s = by_rank[0].step_s
-        self.announcer.on_step(profile, way, by_rank)
-        may_accumulate = profile.may_accumulate
-        profile.may_accumulate = False
-        if may_accumulate and (recounted := step_watch.recounted(profile, by_rank)).passes_per_sum > 1:
-            self._profile = profile = recounted
-            self._predicted_s = prediction.predict(profile, way).step_s
-            self._plan_review(_Review(profile, self._predicted_s, f"a step of {profile.passes:g} passes"))
-        elif (
-            self._steps == self._balancing_step
-            and way.shares
-            and (not self._predicted_s or step_watch.can_correct_balance(step_s, self._predicted_s))
-        ):
-            self._plan_review(_Review(step_watch.corrected(profile, way, by_rank), step_s, "the first step", True))
-            if self._arrangement.way != way:
+        self.announcer.on_step(self._profile, way, by_rank)
+
+        if not self._review_accumulation(self._profile, by_rank):
+            self._review_first_shares(self._profile, by_rank)
+            if self._arrangement.way != way:  # This step's times say nothing about the new shares.
                 return
-        if (observed := self._watch.add(by_rank)) is None:
+        observed = self._watch.add(by_rank)
+        if observed is not None:
+            self._on_window(self._profile, observed)
+
+    def _review_accumulation(self, profile: Profile, by_rank: Sequence[StepTimes]) -> bool:
+        """Review a way that was chosen for one pass, if its first step has had several. Return whether it has."""
+        if not profile.may_accumulate:
+            return False
+        profile.may_accumulate = False
+        recounted = step_watch.recounted(profile, by_rank)
+        if recounted.passes_per_sum <= 1:
+            return False
+        self._profile = recounted
+        self._predicted_s = prediction.predict(recounted, self._arrangement.way).step_s
+        self._plan_review(_Review(recounted, self._predicted_s, f"a step of {recounted.passes:g} passes"))
+        return True
+
+    def _review_first_shares(self, profile: Profile, by_rank: Sequence[StepTimes]) -> None:
+        """Correct the first way's shares by a single step, because a whole window of long steps takes too long."""
+        way = self._arrangement.way
+        step_s = by_rank[0].step_s
+        if self._steps != self._balancing_step or not way.shares:
             return
-        if self._mesh.size > 1:
+        if not self._predicted_s or step_watch.can_correct_balance(step_s, self._predicted_s):
+            corrected = step_watch.corrected(profile, way, by_rank)
+            self._plan_review(_Review(corrected, step_s, "the first step", only_balances=True))
+
+    def _on_window(self, profile: Profile, observed: Sequence[StepTimes]) -> None:
+        """Act on each rank's median times over several steps. They are the way's first ones, or have changed."""
+        way = self._arrangement.way
+        has_partners = self._mesh.size > 1
+        cause = f"steps of {Seconds(observed[0].step_s)}"
+        if has_partners:
             profile.side_calls = self._model.side_calls()
             self._arrangement.share_side_calls(prediction.side_shares(profile, way))
         if self._predicted_s is not None:
@@ -197,16 +218,20 @@ class Chooser:
         if self._arrangement.kind.takes_whole_passes and not any(each.undisturbed_size for each in observed):
             # These times say nothing about the machines' speeds, so the earlier profile decides.
             self.rule_out({way.kind: NO_OWN_PASSES})
-            self.choose_soon(f"steps of {Seconds(observed[0].step_s)}")
-            return
-        if self._watch.has_changed:  # The machines may have become slower for a whole batch too.
-            profile.machines = [replace(each, whole_s=0.0) for each in profile.machines]
-        if self._mesh.size > 1:
-            profile = step_watch.corrected(profile, way, observed)
-            step_s = observed[0].step_s
-            self._profile = with_links(profile, measure_links(self._mesh)) if self._watch.has_changed else profile
+            self.choose_soon(cause)
+        elif has_partners:
+            self._profile = self._updated(profile, observed)
             self._arrangement.follow_codec(prediction.predict(self._profile, way))
-            self._plan_review(_Review(self._profile, step_s, f"steps of {Seconds(step_s)}"))
+            self._plan_review(_Review(self._profile, observed[0].step_s, cause))
+
+    def _updated(self, profile: Profile, observed: Sequence[StepTimes]) -> Profile:
+        """Return the profile that explains these times. If they have changed, it has new measurements of the links."""
+        way = self._arrangement.way
+        if not self._watch.has_changed:
+            return step_watch.corrected(profile, way, observed)
+        # The machines may have become slower for a whole batch too.
+        profile.machines = [replace(each, whole_s=0.0) for each in profile.machines]
+        return with_links(step_watch.corrected(profile, way, observed), measure_links(self._mesh))
 
     def on_codec_change(self) -> None:
         """Judge the way only by steps with the new codec. Slower ones might make a machine leave for good."""
@@ -220,11 +245,9 @@ class Chooser:
         found = self._improvements(review, review.profile)[:1] if self._mesh.is_leader else []
         found = self._mesh.broadcast(found, name="a review of the way", kind=list[Prediction])
         self._review = review if found else None
-        if (
-            found
-            and self._arrangement.kind.takes_whole_passes
-            and step_watch.is_alike(self._arrangement.way, found[0].way)
-        ):
+        if not found or not self._arrangement.kind.takes_whole_passes:
+            return
+        if step_watch.is_alike(self._arrangement.way, found[0].way):  # Other shares of whole passes need no trial.
             self._profile = review.profile
             self._adopt(found[0], began_s)
 
@@ -394,8 +417,9 @@ class Chooser:
 
         if not depends_on_step():
             found = self._find_best(self._first_ranking, profile, work, caller, is_needed=True)
+            is_risky = can_watch and found is not None and whole_step.cannot_be_repeated(profile, found.way)
             # A trial may have shown that one pass cannot use the machines after all.
-            if not (found and (depends_on_step() or (can_watch and whole_step.cannot_be_repeated(profile, found.way)))):
+            if found is None or not (is_risky or depends_on_step()):
                 self._profile = profile
                 self._take_first(found, began_s)
                 return True
@@ -450,44 +474,48 @@ class Chooser:
     def _find_best(
         self, ranking: Ranking, profile: Profile, work: Workload, caller: object, is_needed: bool
     ) -> Prediction | None:
-        """Return the best way that fits and keeps the result. What the trials show goes into the profile.
+        """Return the best way that fits and keeps the result, or None if there is none.
 
-        If a way `is_needed` for the run to go on, it only has to have a chance to fit.
+        Only the best way gets its trials. What they show goes into the profile, and the ways are then ranked again.
         """
-        mesh = self._mesh
         is_division_known = False
-        lowered = 0
-        while True:
-            ranked = ranking(profile) if mesh.is_leader else []
-            found = [each for each in ranked if each.load <= 1]
-            if is_needed and ranked and not found:
-                found = memory_limits.worth_trying(profile, ranked)
-            if not (found := mesh.broadcast(found[:1], name="the machines' choice", kind=list[Prediction])):
-                return None
-            kind = KINDS[found[0].way.kind]
-            if profile.is_outline and kind.has_stages:
-                self._try_layers(profile, work)
+        lowered_limits = 0
+        while (best := self._agree_on_best(ranking, profile, is_needed)) is not None:
+            kind = KINDS[best.way.kind]
+            if profile.is_outline:
+                if kind.has_stages:
+                    self._try_layers(profile, work)
+                    continue
+            elif lowered_limits < self._mesh.size and self._memory.lowers_limits(profile, best):
+                lowered_limits += 1
                 continue
-            if not profile.is_outline and lowered < mesh.size and self._memory.lowers_limits(profile, found[0]):
-                lowered += 1
-                continue
-            if is_division_known and kind.divides_rows:
-                return found[0]
+            if is_division_known and kind.divides_rows:  # Other shares need no second trial.
+                return best
             try:
-                cost = self._try(found[0].way, work, caller)
-            except Drawback as drawback:
-                if mesh.broadcast(prediction.predict(profile, Way("alone")).load > 1, name="the leader's memory"):
-                    return found[0]
-                profile.obstacles[found[0].way.kind] = drawback.what
-                continue
+                cost = self._try(best.way, work, caller)
             except ModelError as error:
-                if not (is_out_of_memory(error) and memory_limits.halve_rows(profile, found[0].way)):
-                    profile.obstacles[kind.obstacle(found[0].way)] = error.what
+                if isinstance(error, Drawback) and self._leader_lacks_memory(profile):
+                    return best
+                _exclude_failed(profile, best.way, error)
                 continue
             if cost is None or is_division_known or cost == profile.division:
-                return found[0]
+                return best
             profile.division = cost
             is_division_known = True
+        return None
+
+    def _agree_on_best(self, ranking: Ranking, profile: Profile, is_needed: bool) -> Prediction | None:
+        """Return the leader's best way that fits. If a way `is_needed` for the run to go on, a chance to fit suffices."""
+        ranked = ranking(profile) if self._mesh.is_leader else []
+        found = [each for each in ranked if each.load <= 1]
+        if is_needed and ranked and not found:
+            found = memory_limits.worth_trying(profile, ranked)
+        found = self._mesh.broadcast(found[:1], name="the machines' choice", kind=list[Prediction])
+        return found[0] if found else None
+
+    def _leader_lacks_memory(self, profile: Profile) -> bool:
+        load = prediction.predict(profile, Way("alone")).load
+        return bool(self._mesh.broadcast(load > 1, name="the leader's memory"))
 
     def _try(self, way: Way, work: Workload, caller: object) -> DivisionCost | None:
         if not KINDS[way.kind].divides_rows or len(self._works) < 2:
@@ -510,3 +538,11 @@ class Chooser:
         self._predicted_s = chosen.step_s
         self._review = None
         self._watch.restart()
+
+
+def _exclude_failed(profile: Profile, way: Way, error: ModelError) -> None:
+    """Keep a way whose trial has failed out of the next ranking. After a lack of memory, smaller passes may fit."""
+    if isinstance(error, Drawback):
+        profile.obstacles[way.kind] = error.what
+    elif not (is_out_of_memory(error) and memory_limits.halve_rows(profile, way)):
+        profile.obstacles[KINDS[way.kind].obstacle(way)] = error.what

@@ -42,6 +42,12 @@ ALONG_DIMS = frozenset({"roll", "flip", "cumsum", "cumprod", "cummax", "cummin",
 SELECTIONS = frozenset({"nonzero", "masked_select", "_pack_padded_sequence"})
 INDEXING = ("index", "_index", "_unsafe_index", "gather", "scatter", "take")
 """The beginnings of the operations whose later integer arguments address elements of the first."""
+FINITE_CHECKS = frozenset({"isnan", "isinf"})
+"""Their results get no label. A pass that fails such a check takes a new path, which causes an audit."""
+
+SUM_REDUCTION = 2
+"""The `reduction` argument with which the operator of a loss returns a sum."""
+
 ARRAY_READS = frozenset({"tolist", "numpy", "__array__"})
 SIZE_READS = frozenset({"__len__", "numel", "nelement", "size", "shape"})
 
@@ -68,6 +74,24 @@ class _Shapes(NamedTuple):
     outputs: list[tuple[int, ...]]
     varying: Sequence[list[int]] = ()
     """For each input that is a constant, the dimensions that may be the rows, and along which its values differ."""
+
+
+class _Operation(NamedTuple):
+    """One call of an operator that has an input which depends on the batch.
+
+    Attributes:
+        given: Its arguments by name.
+        levels: Those of its `inputs`, from before the call.
+        written: The inputs that it has changed in place.
+    """
+
+    name: str
+    given: dict[str, Any]
+    inputs: list[Tensor]
+    levels: list[Level]
+    outputs: list[Tensor]
+    written: list[Tensor]
+    is_view: bool
 
 
 class RowTracker(kernels.OperatorMode):
@@ -198,65 +222,111 @@ class RowTracker(kernels.OperatorMode):
             self._label(result, self.level(args[0]), is_view=False)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operator, record what it has read, and label its outputs by how they depend on the batch."""
         kwargs = kwargs or {}
         if kernels.is_storage_operation(func, args):
             return func(*args, **kwargs)
         name = kernels.operator_name(func)
+        inputs = [] if kernels.reads_only_shape(name) else trees.tensors((args, kwargs))
+        levels = list(map(self.level, inputs))
+        result = func(*args, **kwargs)
+
         is_view = getattr(func, "is_view", False)
-        inputs = [] if name.endswith("_like") or name.startswith("new_") else trees.tensors((args, kwargs))
-        levels, result = list(map(self.level, inputs)), func(*args, **kwargs)
         if not is_view:
             self._follow_kernels(name, args, result)
-        self.has_outside_graph |= any(_has_graph(each) and not self._is_own_cast(each) for each in inputs)
-        if name == "_to_copy" and is_plain(result):
-            self._casts[result.untyped_storage()] = True
-        if not any(levels) or name in ("isnan", "isinf"):  # A pass that fails such a check takes a new path.
-            return result
-        key, outputs = (id(self._stack[-1]), func), trees.tensors(result)
-        self._counts[key] += 1
-        written = written_tensors(func, args, kwargs)
-        varying = [self._varying_dims(each, written) for each in inputs]
-        own = self._shapes[key, self._counts[key]] = _Shapes(_shapes(inputs), _shapes(outputs), varying)
-        larger = self._reference._shapes.get((key, self._counts[key])) if self._reference else None  # noqa: SLF001
-        if larger is not None and tuple(map(len, larger)) != tuple(map(len, own)):
-            larger = None
-        if len(self._stack) == 1:
-            sizes = (each.nbytes for each, level in zip(inputs, levels, strict=True) if level == Level.ROWS)
-            self.own_bytes = max(self.own_bytes, *sizes, 0)
-        if name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
-            self.has_read |= not (levels[0] == Level.EXTREME and isinstance(result, bool))
-        given = kernels.named_arguments(func, args, kwargs)
-        moves_rows = larger is not None and self._is_script and self._moves_rows(name, given, levels, own, larger)
-        uses_positions = larger is not None and self._is_script and self._uses_positions(name, inputs, larger)
-        for index, output in enumerate(outputs):
-            level = self._level_of(name, given, levels, own.outputs[index], larger and larger.outputs[index])
-            if uses_positions and is_plain(output) and not output.is_floating_point():
-                self._numbered[output.untyped_storage()] = True
-            elif uses_positions:
-                level = Level.MIXED
-            if (level := Level.MIXED if moves_rows else level) == Level.MIXED and max(levels) < Level.MIXED:
-                self.culprit = self.culprit or name.removeprefix("_")
-            self._label(output, level, is_view and not any(output is each for each in written))
+        self._follow_graphs(name, inputs, result)
+        if any(levels) and name not in FINITE_CHECKS:
+            given = kernels.named_arguments(func, args, kwargs)
+            written = written_tensors(func, args, kwargs)
+            operation = _Operation(name, given, inputs, levels, trees.tensors(result), written, is_view)
+            self._record_reads(operation, result)
+            own, larger = self._record_shapes(func, operation)
+            self._label_outputs(operation, own, larger)
         return result
 
-    def _is_own_cast(self, tensor: Tensor) -> bool:
-        return is_plain(tensor) and tensor.untyped_storage() in self._casts
+    def _follow_graphs(self, name: str, inputs: list[Tensor], result: Any) -> None:
+        """Notice an input with a graph. A trial builds none itself, apart from autocast's copies of the weights."""
+        for each in filter(_has_graph, inputs):
+            is_own_cast = is_plain(each) and each.untyped_storage() in self._casts
+            self.has_outside_graph |= not is_own_cast
+        if name == "_to_copy" and is_plain(result):
+            self._casts[result.untyped_storage()] = True
 
-    def _moves_rows(self, name: str, given: dict[str, Any], levels: list[Level], own: _Shapes, larger: _Shapes) -> bool:
+    def _record_reads(self, operation: _Operation, result: Any) -> None:
+        """Update `own_bytes` and `has_read`."""
+        if len(self._stack) == 1:  # The called module's own code is running.
+            for each, level in zip(operation.inputs, operation.levels, strict=True):
+                if level == Level.ROWS:
+                    self.own_bytes = max(self.own_bytes, each.nbytes)
+        # This operator serves `item()` and `bool()`. `one_hot` calls it to validate its classes.
+        if operation.name == "_local_scalar_dense" and self._is_script and self._function is not functional.one_hot:
+            # The machines compare the results of conditions such as `mask.any()` in every real pass.
+            is_condition = operation.levels[0] == Level.EXTREME and isinstance(result, bool)
+            self.has_read |= not is_condition
+
+    def _record_shapes(self, func: Any, operation: _Operation) -> tuple[_Shapes, _Shapes | None]:
+        """Return the operation's shapes, and those of the same call in the reference if that has made it too."""
+        # A call is identified by its module, its operator, and the number of such calls so far.
+        place = id(self._stack[-1]), func
+        self._counts[place] += 1
+        key = place, self._counts[place]
+        varying = [self._varying_dims(each, operation.written) for each in operation.inputs]
+        own = self._shapes[key] = _Shapes(_shapes(operation.inputs), _shapes(operation.outputs), varying)
+        larger = self._reference._shapes.get(key) if self._reference else None  # noqa: SLF001
+        is_comparable = larger is not None and tuple(map(len, larger)) == tuple(map(len, own))
+        return own, larger if is_comparable else None
+
+    def _label_outputs(self, operation: _Operation, own: _Shapes, larger: _Shapes | None) -> None:
+        """Give each output its level, and remember the first operation that mixes rows."""
+        moves_rows = uses_positions = False
+        if larger is not None and self._is_script:
+            moves_rows = self._moves_rows(operation, own, larger)
+            uses_positions = self._uses_positions(operation, larger)
+        for index, output in enumerate(operation.outputs):
+            # Integers that follow from the rows' positions mix nothing yet, because they may only serve as indices.
+            is_numbered = uses_positions and is_plain(output) and not output.is_floating_point()
+            if is_numbered:
+                self._numbered[output.untyped_storage()] = True
+            if moves_rows or (uses_positions and not is_numbered):
+                level = Level.MIXED
+            else:
+                level = self._level_of(operation, own.outputs[index], larger and larger.outputs[index])
+            if level == Level.MIXED and Level.MIXED not in operation.levels:
+                self.culprit = self.culprit or operation.name.removeprefix("_")
+            is_written = any(output is each for each in operation.written)
+            self._label(output, level, operation.is_view and not is_written)
+
+    def _growth(self, shape: Sequence[int], larger: Sequence[int]) -> int:
+        """Return 0 if a size is in proportion to the rows, more if it grows faster, and less if it grows slower."""
+        return math.prod(larger) * self._rows - math.prod(shape) * self._larger_rows
+
+    def _moves_rows(self, operation: _Operation, own: _Shapes, larger: _Shapes) -> bool:
         """Return whether an operation takes elements from other rows, although it may keep the size."""
+        levels = operation.levels
         if max(levels) != Level.ROWS:
             return False
         for level, shape, other in zip(levels, own.inputs, larger.inputs, strict=True):
-            if not level and math.prod(shape) * self._larger_rows < math.prod(other) * self._rows:
+            if not level and self._growth(shape, other) > 0:
                 return True  # A constant grows faster than the batch, as a matrix between its rows does.
+        if not levels[0]:
+            return False
         pairs = zip(own.inputs[0], larger.inputs[0], strict=False)
-        row_dims = [dim for dim, (size, other) in enumerate(pairs) if size != other] if levels[0] else []
-        if name == "index":
-            indices = [each for dim, each in enumerate(given["indices"]) if dim in row_dims and each is not None]
-            return any(each.dtype is not torch.bool and (self.level(each) or _is_unsorted(each)) for each in indices)
-        dims = given.get("dims", given.get("dim", ())) if name in ALONG_DIMS and row_dims else None
-        dims = [dims] if isinstance(dims, int) else [] if dims is None else dims or row_dims
-        return any(dim % len(own.inputs[0]) in row_dims for dim in dims)
+        row_dims = [dim for dim, (size, other) in enumerate(pairs) if size != other]
+        if operation.name == "index":
+            return any(self._picks_rows(each) for dim, each in enumerate(operation.given["indices"]) if dim in row_dims)
+        if operation.name not in ALONG_DIMS or not row_dims:
+            return False
+        dims = operation.given.get("dims", operation.given.get("dim", ()))
+        if isinstance(dims, int):
+            dims = [dims]
+        # Without dimensions, as in `roll(1)`, the operator runs over all elements.
+        return any(dim % len(own.inputs[0]) in row_dims for dim in dims or row_dims)
+
+    def _picks_rows(self, index: Tensor | None) -> bool:
+        """Return whether an index may put a row in another's place, which a mask and `arange` do not."""
+        if index is None or index.dtype is torch.bool:
+            return False
+        return bool(self.level(index) or (index.flatten().diff() < 0).any())
 
     def _varying_dims(self, tensor: Tensor, written: Sequence[Tensor]) -> list[int]:
         """Only the reference looks, because a mask such as `arange(rows) > 8` is uniform in a small part."""
@@ -266,44 +336,59 @@ class RowTracker(kernels.OperatorMode):
         is_read = not any(tensor is each for each in written)
         return [dim for dim in dims if is_read and not tensor.equal(tensor.narrow(dim, 0, 1).expand_as(tensor))]
 
-    def _uses_positions(self, name: str, inputs: list[Tensor], larger: _Shapes) -> bool:
+    def _uses_positions(self, operation: _Operation, larger: _Shapes) -> bool:
         """Return whether an operation computes with a constant that differs between the rows, as `arange` does."""
-        addresses_rows = name.startswith(INDEXING) and _shapes(inputs[:1]) != larger.inputs[:1]
+        inputs = operation.inputs
+        addresses_rows = operation.name.startswith(INDEXING) and _shapes(inputs[:1]) != larger.inputs[:1]
         for index, (each, other, dims) in enumerate(zip(inputs, larger.inputs, larger.varying, strict=True)):
             if not is_plain(each) or (addresses_rows and index and not each.is_floating_point()):
                 continue
             if each.untyped_storage() in self._numbered:
                 return True
-            has_rows = each.numel() * self._larger_rows == math.prod(other) * self._rows
+            has_rows = self._growth(each.shape, other) == 0
             if has_rows and any(each.shape[dim : dim + 1] != other[dim : dim + 1] for dim in dims):
                 return True
         return False
 
-    def _level_of(
-        self, name: str, given: dict[str, Any], levels: list[Level], shape: tuple[int, ...], larger: Any
-    ) -> Level:
-        """Return the level of an operation's result, which has the shape `larger` in the reference."""
-        top, rows = max(levels), [each for each in levels if Level.ROWS <= each <= Level.SELECTED]
-        if top == Level.MIXED or (not rows and not self._is_script):
+    def _level_of(self, operation: _Operation, shape: tuple[int, ...], larger: Any) -> Level:
+        """Return the level of an output. `larger` is its shape in the reference, or None if that is unknown."""
+        name = operation.name
+        top = max(operation.levels)
+        of_rows = [each for each in operation.levels if Level.ROWS <= each <= Level.SELECTED]
+        if top == Level.MIXED:
             return top
-        if not self._is_script:
-            return max(rows) if shape else Level.TOTAL
-        if top == Level.TOTAL and name == "expand" and shape == larger:
-            return top  # A sum is repeated along a dimension other than the rows.
-        if top > Level.SELECTED:
-            return Level.MIXED if rows else _of_statistics(name, levels)
-        has_mask = name == "index" and any(each.dtype is torch.bool for each in trees.tensors(given["indices"]))
-        if name in SELECTIONS or has_mask:
+        if not self._is_script:  # A library is trusted to keep the rows apart, and to reduce them only by sums.
+            if not of_rows:
+                return top
+            return max(of_rows) if shape else Level.TOTAL
+        if top > Level.SELECTED:  # An operand is a statistic of the batch.
+            if top == Level.TOTAL and name == "expand" and shape == larger:
+                return top  # A sum is repeated along a dimension other than the rows.
+            return Level.MIXED if of_rows else _of_statistics(name, operation.levels)
+        if _is_selection(operation):
             return Level.SELECTED
-        if shape and (larger is None or math.prod(shape) * self._larger_rows == math.prod(larger) * self._rows):
-            return top if larger is None else min(rows)
-        if shape and top == Level.SELECTED:
+        if shape and larger is not None and self._growth(shape, larger) == 0:
+            return min(of_rows)
+        if shape and (larger is None or top == Level.SELECTED):  # Its size shows nothing.
             return top
-        if name in SUMS or given.get("reduction") == 2:
-            return Level.TOTAL
-        if name == "mean" or "loss" in name or name.startswith("binary_cross_entropy"):
-            return Level.RATIO
-        return Level.EXTREME if name in EXTREMES else Level.MIXED
+        return _of_reduction(operation)
+
+
+def _is_selection(operation: _Operation) -> bool:
+    """Return whether the values of a mask decide the size of the result."""
+    if operation.name == "index":
+        return any(each.dtype is torch.bool for each in trees.tensors(operation.given["indices"]))
+    return operation.name in SELECTIONS
+
+
+def _of_reduction(operation: _Operation) -> Level:
+    """Return the level of a result that is computed from rows, and whose size does not follow their number."""
+    name = operation.name
+    if name in SUMS or operation.given.get("reduction") == SUM_REDUCTION:
+        return Level.TOTAL
+    if name == "mean" or "loss" in name or name.startswith("binary_cross_entropy"):
+        return Level.RATIO
+    return Level.EXTREME if name in EXTREMES else Level.MIXED
 
 
 def _of_statistics(name: str, levels: list[Level]) -> Level:
@@ -320,11 +405,6 @@ def _of_statistics(name: str, levels: list[Level]) -> Level:
 
 def _shapes(tensors: Iterable[Tensor]) -> list[tuple[int, ...]]:
     return [tuple(each.shape) if is_plain(each) else () for each in tensors]
-
-
-def _is_unsorted(index: Tensor) -> bool:
-    """`arange` leaves every row in its place."""
-    return bool((index.flatten().diff() < 0).any())
 
 
 def _has_graph(tensor: Tensor) -> bool:

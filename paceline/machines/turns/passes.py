@@ -76,6 +76,11 @@ class History:
     kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether the latest pass has had no effects, and none has ever raised."""
+        return self.latest is not None and not self.latest.effects and not self.has_raised
+
+    @property
     def repeats(self) -> bool:
         """Whether every machine computes the next forward pass, without waiting for its report."""
         return self.latest is not None and self.must_repeat(self.latest.effects)
@@ -115,6 +120,11 @@ class Turn:
     effects: int = Effects.NONE
     tensors: list[Tensor] | None = None
     is_freed: bool = False
+
+    @property
+    def has_plain_backward(self) -> bool:
+        """Whether its backward pass is expected to have no effects, so that only the owner needs to run it."""
+        return not self.effects or self.history.has_plain_backward
 
     def learn(self, report: Report) -> Report:
         if self.number > self.history.number:  # The report of an earlier pass may arrive later.
@@ -209,69 +219,77 @@ class PassesInTurn(WayRunner):
     def _take_turn(
         self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
     ) -> Steps:
+        """Make one forward pass on its owner, and return its output on every machine."""
         if any(type(each) is not Tensor for each in trees.tensors(arguments)):
             arguments = trees.map_tensors(with_values, arguments)
         shared = self._shared
         with self._gradients.overhead():
             turn = self._begin(function, called, caller, arguments, may_queue)
-        history = turn.history
-        is_owner = self._mesh.rank == turn.owner
-        repeats = turn.history.repeats
         backward = functools.partial(self._backward, turn)
         on_large_gradient = turn.forecast.expect_large_gradients
         attach = shared.collector.for_call(CollectedCall("passes in turn", backward, on_large_gradient, turn.replay))
         handover = Handover(shared.deliveries, turn.owner, attach)
-        latest = history.latest
 
-        may_go_ahead = self._takes_shortcuts and not is_owner and not history.has_raised
-        if may_go_ahead and latest and not latest.effects and (found := turn.forecast.predict(turn.inputs)):
-
-            def on_report(report: Report | None) -> Summary:
-                if report is None:
-                    self._mesh.await_failure()
-                return self._as_foreseen(turn.learn(report), latest, *found)
-
-            delivery = shared.deliveries.expect(turn.owner, on_report)
-            self._skip_draws(latest)
-            return handover.build_ahead(*found, delivery)
-
-        output = None
+        is_owner = self._mesh.rank == turn.owner
         if is_owner:
             with self._on_exception(turn, lambda: shared.deliveries.send(None)):
                 output, report = yield from self._compute(turn, arguments)
             shared.deliveries.send(turn.learn(report))
+        elif self._takes_shortcuts and turn.history.is_quiet and (foreseen := turn.forecast.predict(turn.inputs)):
+            return self._go_ahead(turn, handover, *foreseen)
         else:
-            if repeats:
-                with self._on_exception(turn, lambda: shared.deliveries.expect(turn.owner)):
-                    output, _ = yield from self._compute(turn, arguments)
-            report = shared.deliveries.expect(turn.owner, lambda got: got and turn.learn(got)).result()
-            if report is None:
-                if not repeats:  # An exception cannot be sent, but it usually recurs, after the same side effects.
-                    self._gradients.drain()
-                    with self._on_exception(turn, lambda: None):
-                        yield from self._compute(turn, arguments)
-                self._mesh.await_failure()
-            if report.effects:
-                self._gradients.drain()
-            if not repeats and history.must_repeat(report.effects):
-                output, _ = yield from self._compute(turn, arguments)
-            load_buffers(turn.module, report.buffers)
+            output, report = yield from self._follow_owner(turn, arguments)
+
         self._skip_draws(report)
-        if report.summary is None:
+        if report.summary is None:  # Every machine has computed the pass, and differentiates its own graph.
             shared.open_passes.discard(turn)
             turn.tensors = None
             return output
         turn.effects = report.effects
         return handover.build(report.summary, output if is_owner else None)
 
-    def _as_foreseen(self, report: Report, latest: Report, expected: Summary, shapes: outputs.Shapes | None) -> Summary:
-        """Check the report of a pass that this machine has not waited for."""
-        if report.summary is None or report.effects or report.has_drawn != latest.has_drawn:
-            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
-        try:
-            return outputs.check_foreseen(expected, shapes, report.summary)
-        except ModelError as error:
-            self._mesh.on_wrong_step(error.what, error.fix, Precaution.NO_SHORTCUTS)
+    def _follow_owner(self, turn: Turn, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
+        """Wait for the owner's report, and take over the effects of its pass, if need be by repeating that."""
+        deliveries = self._shared.deliveries
+        output = None
+        repeats_at_once = turn.history.repeats
+        if repeats_at_once:
+            with self._on_exception(turn, lambda: deliveries.expect(turn.owner)):
+                output, _ = yield from self._compute(turn, arguments)
+        report = deliveries.expect(turn.owner, lambda got: got and turn.learn(got)).result()
+        if report is None:  # The owner's pass has raised.
+            if not repeats_at_once:  # An exception cannot be sent, but it usually recurs, after the same side effects.
+                self._gradients.drain()
+                with self._on_exception(turn, lambda: None):
+                    yield from self._compute(turn, arguments)
+            self._mesh.await_failure()
+        if report.effects:
+            self._gradients.drain()
+        if not repeats_at_once and turn.history.must_repeat(report.effects):
+            output, _ = yield from self._compute(turn, arguments)
+        load_buffers(turn.module, report.buffers)
+        return output, report
+
+    def _go_ahead(self, turn: Turn, handover: Handover, expected: Summary, shapes: outputs.Shapes | None) -> Any:
+        """Return an output of the `expected` form without waiting, and check the owner's report when it arrives."""
+        mesh = self._mesh
+        latest = turn.history.latest
+        assert latest is not None
+
+        def on_report(report: Report | None) -> Summary:
+            if report is None:
+                mesh.await_failure()
+            turn.learn(report)
+            if report.summary is None or report.effects or report.has_drawn != latest.has_drawn:
+                mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
+            try:
+                return outputs.check_foreseen(expected, shapes, report.summary)
+            except ModelError as error:
+                mesh.on_wrong_step(error.what, error.fix, Precaution.NO_SHORTCUTS)
+
+        delivery = self._shared.deliveries.expect(turn.owner, on_report)
+        self._skip_draws(latest)
+        return handover.build_ahead(expected, shapes, delivery)
 
     @contextlib.contextmanager
     def _on_exception(self, turn: Turn, skip_report: Callable[[], object]) -> Iterator[None]:
@@ -372,54 +390,71 @@ class PassesInTurn(WayRunner):
     # Backward ---------------------------------------------------------------------------------------------------------
 
     def _backward(self, turn: Turn, given: dict[int, Tensor], keeps_graph: bool) -> None:
+        """Carry out the script's `backward()`, which has `given` gradients to some tensors of the output."""
         shared = self._shared
         gradients = self._gradients
-        is_owner = self._mesh.rank == turn.owner
-        tensors = turn.tensors
         self._mesh.check_in("a backward pass")
         shared.loss_record.add(given[index] for index in sorted(given))
         if turn.batch is not None:
             turn.batch.on_backward(gradients.has_common_gradients)
         if turn.is_freed:
             raise RuntimeError(script_graph.FREED_GRAPH)
+
+        tensors = turn.tensors
         replay = copy.copy(turn.replay)  # An audit needs it after its release.
         if not keeps_graph:
             turn.is_freed = True
             shared.open_passes.discard(turn)
             turn.replay.release("backward() has freed it")
             turn.tensors = None
-        is_plain = not turn.effects or turn.history.has_plain_backward
-        if turn.effects and not is_plain:  # Every machine repeats it, and so needs the gradients of all outputs.
+        is_repeated = not turn.has_plain_backward
+        if is_repeated:  # Every machine then needs the gradients of all outputs.
             given = {index: with_values(each) for index, each in given.items()}
+
         with gradients.backward_pass() as may_wait:
-            if tensors is None or (is_plain and not is_owner):
+            is_owner = self._mesh.rank == turn.owner
+            if tensors is None or not (is_owner or is_repeated):
                 return
-            roots = [tensors[index] for index in given]
-            values = list(map(script_graph.plain, given.values()))
+            given = {index: script_graph.plain(each) for index, each in given.items()}
             if not is_owner:
                 with gradients.discarded():
-                    self._differentiate(turn, roots, values, keeps_graph)
+                    self._differentiate(turn, [tensors[index] for index in given], [*given.values()], keeps_graph)
                 return
             gradients.drain()
-            may_wait &= turn.may_queue and is_plain and not keeps_graph and turn.history.audit.allows_delays
+            may_wait &= turn.may_queue and not (is_repeated or keeps_graph) and turn.history.audit.allows_delays
             delay = self._find_delay(turn, tensors) if may_wait else None
-            if delay is not None:  # The script may have passed its own tensor to backward().
-                values = [each.clone() for each in values]
-            number = gradients.passes
-            is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
-
-            def task(delay: Delay | None = None) -> None:
-                with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
-                    self._differentiate(turn, roots, values, keeps_graph)
-
             if delay is None:
-                task()
-            elif not turn.history.audit.is_due():
-                self.queue.tasks.append(functools.partial(task, delay))
+                self._task(turn, tensors, given, keeps_graph)(None)
             else:
-                by_index = dict(zip(given, values, strict=True))
-                if check := turn.history.audit.run(task, replay, by_index, functools.partial(self._find_delay, turn)):
-                    self.queue.tasks.append(check)
+                self._enqueue(turn, tensors, given, delay, replay)
+
+    def _task(
+        self, turn: Turn, tensors: list[Tensor], given: dict[int, Tensor], keeps_graph: bool = False
+    ) -> Callable[[Delay | None], None]:
+        """Return the owner's backward pass, as a function of the delay with which it runs."""
+        gradients = self._gradients
+        roots = [tensors[index] for index in given]  # The queue must not keep the other outputs, such as the logits.
+        number = gradients.passes
+        is_last = not self.rotation.has_more(turn.owner, gradients.passes_left)
+
+        def task(delay: Delay | None) -> None:
+            with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
+                self._differentiate(turn, roots, [*given.values()], keeps_graph)
+
+        return task
+
+    def _enqueue(
+        self, turn: Turn, tensors: list[Tensor], given: dict[int, Tensor], delay: Delay, replay: Replay
+    ) -> None:
+        """Queue the owner's backward pass. If an audit is due, the pass runs now, and its repetition is queued."""
+        # The script may have passed its own tensor to backward().
+        given = {index: each.clone() for index, each in given.items()}
+        task = self._task(turn, tensors, given)
+        audit = turn.history.audit
+        if not audit.is_due():
+            self.queue.tasks.append(functools.partial(task, delay))
+        elif check := audit.run(lambda: task(None), replay, given, functools.partial(self._find_delay, turn)):
+            self.queue.tasks.append(check)
 
     def _find_delay(self, turn: Turn, tensors: list[Tensor]) -> Delay | None:
         nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
@@ -437,7 +472,7 @@ class PassesInTurn(WayRunner):
         ):
             script_graph.differentiate(roots, values, keeps_graph)
         is_plain = before.is_current
-        if not is_plain and (not turn.effects or turn.history.has_plain_backward):
+        if not is_plain and turn.has_plain_backward:
             self._mesh.on_wrong_step(LATE_EFFECTS.format("backward"), LATE_EFFECTS_FIX)
         elif turn.effects:
             turn.history.has_plain_backward = is_plain

@@ -75,6 +75,11 @@ def named_arguments(func: Any, args: Any, kwargs: dict[str, Any]) -> dict[str, A
     return dict(zip(names, args, strict=False)) | kwargs
 
 
+def reads_only_shape(name: str) -> bool:
+    """Return whether an operator needs no values of its operands, as `zeros_like` and `new_empty` do not."""
+    return name.endswith("_like") or name.startswith("new_")
+
+
 def is_allocation(name: str) -> bool:
     """Return whether an operator makes a tensor that a kernel may fill.
 

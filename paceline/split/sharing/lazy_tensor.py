@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ScriptError
+from paceline.model.passes import kernels
 from paceline.utils.torch_private import (
     DisableTorchDispatch,
     DisableTorchFunctionSubclass,
@@ -39,6 +40,9 @@ MAX_DEPTH = 64
 
 MAX_COPIED_BYTES = 1 << 20
 """A recorded operation copies its ordinary operands, which the script may change. With a larger one, it waits."""
+
+
+META = torch.device("meta")
 
 
 class Arrival(Protocol):
@@ -216,8 +220,12 @@ def _within(elements: Tensor, base: Tensor, at: Tensor) -> Tensor:
     return laid_out if at is base else laid_out.as_strided(at.shape, at.stride(), at.storage_offset())
 
 
+def _empty_like(like: Tensor, device: torch.device) -> Tensor:
+    return torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device=device)
+
+
 def _copy(values: Tensor, base: Tensor) -> Tensor:
-    return torch.empty_strided(base.shape, base.stride(), dtype=base.dtype, device=values.device).copy_(values)
+    return _empty_like(base, values.device).copy_(values)
 
 
 def _reshape_in_place(func: Any, tensor: LazyTensor, args: Any, kwargs: dict[str, Any]) -> Tensor:
@@ -233,45 +241,28 @@ def _reshape_in_place(func: Any, tensor: LazyTensor, args: Any, kwargs: dict[str
 
 
 def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """Return an operation's result without waiting for its operands, or NotImplemented."""
+    """Return an operation's result without waiting for its operands.
+
+    Returns:
+        NotImplemented if the operation must run now. That is always right, so every doubtful case ends there.
+    """
     if (scalar := _postponed_scalar(func, args, kwargs)) is not None:
         return scalar
     tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
     pending = [each for each in tensors if isinstance(each, LazyTensor) and each.is_pending]
-    if not pending:
+    if not pending:  # Running it waits for nothing.
         return NotImplemented
-    name, first = func.overloadpacket.__name__, args[0] if args else None
-    if name.endswith("_like") or name.startswith("new_"):
-        template = torch.empty_strided(first.shape, first.stride(), dtype=first.dtype, device=first.device)  # type: ignore[union-attr]
-        return func(template, *args[1:], **kwargs) if len(tensors) == 1 else NotImplemented
-    fetched = [each for each in pending if each.elements.is_fetched]
-    holders = {each.elements.holder for each in fetched}
-    # Mixed precision casts all outputs. Any other operation fetches here, where all machines still are.
-    is_cast = func is aten_to_copy and kwargs.keys() == {"dtype"}
-    if len(holders) > 1 or (None in holders and not is_cast) or not _may_wait(func, tensors, fetched or pending):
-        return NotImplemented
-    try:
-        likes = _on_meta(func, args, kwargs)
-    except Exception:  # The shape or the result depends on the values. A real error recurs.
-        logger.debug("%s cannot wait for its inputs", func, exc_info=True)
-        return NotImplemented
-    leaves, structure = tree_flatten(likes)
-    if not leaves or not all(type(each) is Tensor and each.layout is torch.strided for each in leaves):
+    if kernels.reads_only_shape(func.overloadpacket.__name__):  # With further tensors, it needs their values.
+        return func(_empty_like(args[0], args[0].device), *args[1:], **kwargs) if len(tensors) == 1 else NotImplemented
+    likes = _predict_results(func, args, kwargs) if _may_wait(func, kwargs, tensors, pending) else None
+    if likes is None:
         return NotImplemented
     if func.is_view:
-        if not isinstance(first, LazyTensor) or leaves[0].dtype != first.dtype or first.is_complex():
-            return NotImplemented
-        return tree_map_only(Tensor, lambda at: LazyTensor(first.elements, first.base, first.device, at), likes)
+        return _lazy_views(args[0], likes)
     if schema_of(func).is_mutable:
-        return NotImplemented if fetched else _record_write(func, args, kwargs, pending)
-    holder = next(iter(holders), None)
-    results: list[Values] | None
-    if holder is not None:
-        results = _run_on_holder(holder, func, args, kwargs, leaves)
-    elif (results := _record(func, args, kwargs, pending, len(leaves))) is None:
-        return NotImplemented
+        return _record_write(func, args, kwargs, pending)
     device = kwargs.get("device") or next((each.device for each in tensors if not each.is_cpu), pending[0].device)
-    return tree_unflatten([LazyTensor(*pair, device) for pair in zip(results, leaves, strict=True)], structure)
+    return _lazy_results(func, args, kwargs, pending, likes, device)
 
 
 def _postponed_scalar(func: Any, args: Any, kwargs: dict[str, Any]) -> LazyTensor | None:
@@ -289,27 +280,67 @@ def _postponed_scalar(func: Any, args: Any, kwargs: dict[str, Any]) -> LazyTenso
     return None
 
 
-def _may_wait(func: Any, tensors: Sequence[Tensor], lazy: Sequence[Tensor]) -> bool:
-    """Only the model's outputs can take a lazy gradient, so no other tensor with a graph may take part."""
-    if not {torch.Tag.nondeterministic_seeded, torch.Tag.inplace_view}.isdisjoint(func.tags):
+def _may_wait(func: Any, kwargs: dict[str, Any], tensors: Sequence[Tensor], pending: Sequence[LazyTensor]) -> bool:
+    """Return whether an operation gives the same result if it runs later, or only on the holder of its operands."""
+    if torch.Tag.nondeterministic_seeded in func.tags or torch.Tag.inplace_view in func.tags:
         return False
-    ids = set(map(id, lazy))
-    return all(
-        (isinstance(each, LazyTensor) or (type(each) in (Tensor, torch.nn.Parameter) and each.layout is torch.strided))
-        and (id(each) in ids or not (each.requires_grad and torch.is_grad_enabled()))
-        for each in tensors
-    )
+    fetched = [each for each in pending if each.elements.is_fetched]
+    holders = {each.elements.holder for each in fetched}
+    if len(holders) > 1:  # No machine has all operands.
+        return False
+    # Without a holder, the values are spread over the machines. Mixed precision casts all outputs, so a cast waits. Any
+    # other operation fetches here, where all machines still are.
+    is_cast = func is aten_to_copy and kwargs.keys() == {"dtype"}
+    if None in holders and not is_cast:
+        return False
+    # Only the model's outputs can take a lazy gradient, so no other tensor with a graph may take part.
+    outputs = set(map(id, fetched or pending))
+    if torch.is_grad_enabled() and any(each.requires_grad for each in tensors if id(each) not in outputs):
+        return False
+    return all(isinstance(each, LazyTensor) or _is_ordinary(each) for each in tensors)
 
 
-def _on_meta(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def _is_ordinary(value: Any) -> bool:
+    return type(value) in (Tensor, torch.nn.Parameter) and value.layout is torch.strided
+
+
+def _predict_results(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return an operation's results as meta tensors, or None unless they are dense tensors of known shapes."""
+
     def like(tensor: Tensor) -> Tensor:
-        if isinstance(tensor, LazyTensor):
-            return tensor.geometry
-        return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
+        return tensor.geometry if isinstance(tensor, LazyTensor) else _empty_like(tensor, META)
 
-    with torch.inference_mode(False):
-        args, kwargs = tree_map_only(Tensor, like, (args, kwargs))
-        return func(*args, **kwargs | ({"device": torch.device("meta")} if "device" in kwargs else {}))
+    try:
+        with torch.inference_mode(False):
+            args, kwargs = tree_map_only(Tensor, like, (args, kwargs))
+            likes = func(*args, **kwargs | ({"device": META} if "device" in kwargs else {}))
+    except Exception:  # The shape or the result depends on the values. A real error recurs.
+        logger.debug("%s cannot wait for its inputs", func, exc_info=True)
+        return None
+    leaves = tree_leaves(likes)
+    return likes if leaves and all(map(_is_ordinary, leaves)) else None
+
+
+def _lazy_views(source: Any, likes: Any) -> Any:
+    """Return the views of a lazy tensor. Its values cannot follow a view of another dtype, or a conjugate one."""
+    if not isinstance(source, LazyTensor) or tree_leaves(likes)[0].dtype != source.dtype or source.is_complex():
+        return NotImplemented
+    return tree_map_only(Tensor, lambda at: LazyTensor(source.elements, source.base, source.device, at), likes)
+
+
+def _lazy_results(
+    func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTensor], likes: Any, device: torch.device
+) -> Any:
+    """Return new lazy tensors. The holder of a large operand computes them now, and otherwise their first use does."""
+    leaves, structure = tree_flatten(likes)
+    holder = next((each.elements.holder for each in pending if each.elements.is_fetched), None)
+    if holder is None:
+        results = _record(func, args, kwargs, pending, len(leaves))
+    else:
+        results = _run_on_holder(holder, func, args, kwargs, leaves)
+    if results is None:
+        return NotImplemented
+    return tree_unflatten([LazyTensor(*pair, device) for pair in zip(results, leaves, strict=True)], structure)
 
 
 def _run_on_holder(holder: Holder, func: Any, args: Any, kwargs: dict[str, Any], likes: list[Tensor]) -> list[Values]:
@@ -356,6 +387,8 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
 
 def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTensor]) -> Any:
     """Record an operation such as `loss /= 8`, which rewrites all elements of its first operand."""
+    if any(each.elements.is_fetched for each in pending):  # Only values that arrive by themselves can be replaced.
+        return NotImplemented
     target = args[0]
     written = [each.is_write for each in schema_of(func).arguments]
     if target is not pending[0] or not written[0] or any(written[1:]):
