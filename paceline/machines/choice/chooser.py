@@ -505,7 +505,7 @@ class Chooser:
         return None
 
     def _agree_on_best(self, ranking: Ranking, profile: Profile, is_needed: bool) -> Prediction | None:
-        """Return the leader's best way that fits. If a way `is_needed` for the run to go on, a chance to fit suffices."""
+        """Return the leader's best way that fits. If one `is_needed` to go on, a chance to fit suffices."""
         ranked = ranking(profile) if self._mesh.is_leader else []
         found = [each for each in ranked if each.load <= 1]
         if is_needed and ranked and not found:

@@ -173,68 +173,73 @@ class Profiler:
         return with_links(combined(trials), links)
 
     def _measure_here(self, work: Workload, rows: int, is_fresh: bool) -> Trial:
+        """Find the memory of a small pass, and then time larger ones for as long as the time and the memory allow."""
         model = self._placement.model
-        limit = self._memory.limits[self._mesh.rank]
-        began_s = time.monotonic()
-        smallest = min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size)))
-        own_bytes = sum(each.nbytes for each in model.parameters())
+        deadline_s = time.monotonic() + BUDGET_S
         borrows = not self._placement.sharers
+        own_bytes = sum(each.nbytes for each in model.parameters())
         before_bytes = own_bytes + self._memory.state_bytes() if is_fresh else self._memory.used_bytes()
-        self._max_rows = math.inf
-        if is_tight := not self._memory.fits_whole(MARGINS[0] / 2):
-            self._memory.set_tight()
-        first = self._first_pass(work, [1, smallest] if is_tight else [smallest, 1], rows)
+        first = self._first_pass(work, rows)
         norms = comparison.weight_norms(model)
-        latest = first
-        smallest = first.rows
         profile = self._profile(work, rows, first, first)
-        trim_heap()
-        overhead_bytes = max(0.0, self._memory.used_bytes() - before_bytes)
-        machine = Machine([], memory_bytes=limit, overhead_bytes=overhead_bytes)
-        machine.is_cpu = self._mesh.device.type == "cpu"
-        machine.step_copies = step_copies(self._optimizers, self._mesh.device)
-        (whole_bytes,) = KINDS["alone"].needs(replace(profile, machines=[machine]), Way("alone"))
-        has_failed = self._max_rows < math.inf or self._mesh.first_failure.memory.restarts
-        if keeps_memory := 2 * whole_bytes < limit and not has_failed:
+        machine = self._describe_machine(before_bytes)
+        keeps_memory = self._has_ample_memory(profile, machine)
+        if keeps_memory:
             self._memory.set_ample()
             first.discount_growth()
+
+        latest = first
         points: list[tuple[int, float]] = []
         weight_problem = ""
-        for size in sorted({smallest, max(smallest, rows // 2), rows}):
-            need = before_bytes + overhead_bytes + peak_memory.trial_bytes(profile, machine, size, borrows)
-            has_room = need < MARGINS[0] * limit and size <= self._max_rows
-            expected_s = (Machine(points).pass_s(size) if points else first.total_s) * (1 - first.skipped_share)
-            # The first pass may have compiled kernels, so a second one follows however long it has taken.
-            if points and (time.monotonic() - began_s + expected_s > BUDGET_S or not has_room):
-                break
-            if not (passes := self._repeated_passes(work, size, first)):
+        for size in sorted({first.rows, max(first.rows, rows // 2), rows}):
+            if points:  # The first pass may have compiled kernels, so a second one follows however long it has taken.
+                need = before_bytes + machine.overhead_bytes + peak_memory.trial_bytes(profile, machine, size, borrows)
+                has_room = need < MARGINS[0] * machine.memory_bytes and size <= self._max_rows
+                expected_s = Machine(points).pass_s(size) * (1 - first.skipped_share)
+                if not has_room or time.monotonic() + expected_s > deadline_s:
+                    break
+            if (typical := self._typical_pass(work, size, first, keeps_memory)) is None:
                 self._max_rows = latest.rows
                 break
-            latest = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
-            if len(passes) == 1:
-                if keeps_memory:
-                    latest.discount_growth()
-                latest.take_faster(first)
+            latest = typical
             if not points:  # Further rows may change further weights once, as an embedding with `max_norm` does.
                 weight_problem = self._weight_problem(work, first, norms)
             points.append((size, latest.total_s))
+
         profile = self._profile(work, rows, first, latest)
         if first.has_outer_draws and profile.blocks and self._skips_blocks_by_chance(work, first):
             profile.obstacles["pipeline"] = "the model skips blocks at random, as LayerDrop does"
         if weight_problem:
             profile.obstacles |= dict.fromkeys(("divided", "micro-batches", "pipeline"), weight_problem)
-        machine.passes_s = points or [(smallest, first.total_s)]
+        machine.passes_s = points or [(first.rows, first.total_s)]
         machine.optimizer_s = self._optimizer_s()
         if points and latest.rows == rows and latest.total_s >= MIN_LAYER_S * len(latest.units):
             machine.whole_s = latest.total_s
-        machine.is_memory_given = bool(self._mesh.memory_bytes)
         machine.max_rows = self._max_rows
         machine.trial_bytes = before_bytes + peak_memory.trial_bytes(profile, machine, latest.rows, borrows)
         profile.machines.append(machine)
         return Trial(profile, self._mesh.device.type)
 
-    def _repeated_passes(self, work: Workload, rows: int, first: TimedPass) -> list[TimedPass]:
-        """Return passes over so many rows, or none if one has run out of memory."""
+    def _describe_machine(self, before_bytes: float) -> Machine:
+        """Return this machine without its times. What it uses beyond `before_bytes` after a pass is overhead."""
+        trim_heap()
+        return Machine(
+            passes_s=[],
+            memory_bytes=self._memory.limits[self._mesh.rank],
+            is_memory_given=bool(self._mesh.memory_bytes),
+            overhead_bytes=max(0.0, self._memory.used_bytes() - before_bytes),
+            is_cpu=self._mesh.device.type == "cpu",
+            step_copies=step_copies(self._optimizers, self._mesh.device),
+        )
+
+    def _has_ample_memory(self, profile: Profile, machine: Machine) -> bool:
+        """Return whether this machine could train alone in half of its memory, and has never run out of it."""
+        (whole_bytes,) = KINDS["alone"].needs(replace(profile, machines=[machine]), Way("alone"))
+        has_failed = self._max_rows < math.inf or self._mesh.first_failure.memory.restarts
+        return 2 * whole_bytes < machine.memory_bytes and not has_failed
+
+    def _typical_pass(self, work: Workload, rows: int, first: TimedPass, keeps_memory: bool) -> TimedPass | None:
+        """Return the median of some passes over so many rows, or None if one has run out of memory."""
         passes: list[TimedPass] = []
         try:
             while not passes or (len(passes) < MAX_REPEATS and sum(each.spent_s for each in passes) < REPEAT_S):
@@ -242,8 +247,13 @@ class Profiler:
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
-            return []
-        return passes
+            return None
+        typical = sorted(passes, key=lambda each: each.total_s)[(len(passes) - 1) // 2]
+        if len(passes) == 1:  # A single pass includes the wait for new pages, and any disturbance.
+            if keeps_memory:
+                typical.discount_growth()
+            typical.take_faster(first)
+        return typical
 
     def _weight_problem(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> str:
         """Say so if every pass changes a weight further, and not only one that finds a flag unset."""
@@ -269,8 +279,13 @@ class Profiler:
             work.function(_part(work, first.batched, first.rows))
         return not called.issuperset(placement.blocks)
 
-    def _first_pass(self, work: Workload, sizes: Sequence[int], rows: int) -> TimedPass:
+    def _first_pass(self, work: Workload, rows: int) -> TimedPass:
         """Warm up, and find a pass that works: on a part of the batch or on all of it, with gradients or without."""
+        self._max_rows = math.inf
+        sizes = [min(rows, max(2, rows // (MAX_MICRO_BATCHES_PER_STAGE * self._mesh.size))), 1]
+        if not self._memory.fits_whole(MARGINS[0] / 2):
+            self._memory.set_tight()
+            sizes.reverse()
         attempts = [
             (size, each, has_backward)
             for has_backward in (True, False)

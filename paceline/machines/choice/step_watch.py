@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from paceline.machines.choice import prediction
 from paceline.machines.choice.kinds import KINDS
-from paceline.machines.choice.ways import Prediction, Profile, Way
+from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
 
 WARM_UP_STEPS, FIRST_STEPS = 2, 3
 """After a change of the way, the first steps allocate memory and are ignored. The next ones are reviewed."""
@@ -164,28 +164,30 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
     optimizer_shares = dict(zip(way.ranks, prediction.trained_shares(profile, way), strict=True))
     own_rows = KINDS[way.kind].own_rows(profile, way)
     for rank, expected_s, rows in zip(way.ranks, busy_s, own_rows, strict=True):
-        machine = machines[rank]
-        times = observed[rank]
-        if times.all_passes_s and not profile.side_calls and not way.recomputes:
-            machines[rank] = machine.scaled(times.all_passes_s / profile.passes / machine.pass_s(profile.rows))
-        elif (
-            profile.is_outline
-            and rows < profile.rows
-            and not profile.division.whole_share
-            and (whole_s := whole_pass_s(profile, rank, observed))
-        ):
-            # Some rows may take as long as all, so their time must not scale that of the whole batch.
-            machines[rank] = replace(
-                machine, passes_s=[(rows, times.model_s / profile.passes), (profile.rows, whole_s)]
-            )
-        elif expected_s and times.model_s:
-            machines[rank] = machine.scaled(times.model_s / expected_s)
+        machines[rank] = _with_observed_passes(profile, way, observed, rank, rows, expected_s)
+
+    # The rest of a machine's step is its share of the optimizer's step, and then the script's own code.
     for rank, times in enumerate(observed):
         rest_s = max(0.0, times.script_s - prediction.side_busy_s(profile, way, rank) - prediction.TOGETHER_S)
         share = optimizer_shares.get(rank, 0.0)
         optimizer_s = min(machines[rank].optimizer_s, rest_s / share) if share else machines[rank].optimizer_s
         machines[rank] = replace(machines[rank], optimizer_s=optimizer_s, other_s=rest_s - share * optimizer_s)
     return replace(profile, machines=machines)
+
+
+def _with_observed_passes(
+    profile: Profile, way: Way, observed: Sequence[StepTimes], rank: int, rows: int, expected_s: float
+) -> Machine:
+    """Return a machine with its observed speed. It computes `rows` of each batch, and should take `expected_s`."""
+    machine = profile.machines[rank]
+    times = observed[rank]
+    if times.all_passes_s and not profile.side_calls and not way.recomputes:  # It has timed ordinary passes.
+        return machine.scaled(times.all_passes_s / profile.passes / machine.pass_s(profile.rows))
+    computes_only_some_rows = rows < profile.rows and not profile.division.whole_share
+    if profile.is_outline and computes_only_some_rows and (whole_s := whole_pass_s(profile, rank, observed)):
+        # Some rows may take as long as all, so their time must not scale that of the whole batch.
+        return replace(machine, passes_s=[(rows, times.model_s / profile.passes), (profile.rows, whole_s)])
+    return machine.scaled(times.model_s / expected_s) if expected_s and times.model_s else machine
 
 
 def whole_pass_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> float:

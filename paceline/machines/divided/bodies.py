@@ -118,21 +118,15 @@ class Bodies:
                 found = self._try(site)
             if len(parts) > 1 and not (is_scheduled and is_repetition):
                 found = self._try(site, parts, found)
-            is_same = (found.batched, found.rules) == (division.batched, division.rules)
+            is_same = found.is_like(division)
             if problem and is_same:
                 raise ModelError(problem)
             if is_same and len(parts) > 1 and is_whole_audit:
                 self._audit_gradients(site, division, parts)
         except ModelError as error:
-            body.division = None
-            body.reason = error.what
-            self.failures += 1
             # A new path has not affected the earlier passes, and nor has a problem for which each of them was checked.
-            may_be_old = is_scheduled or (problem and error.what != problem)
-            if isinstance(error, Unauditable):
-                self._mesh.on_finding(Finding(f"{error.what}, so it is not divided", "", last_right_step=None))
-            elif may_be_old and not error.what.startswith(FAILED_ON_PART):  # No earlier pass has raised.
-                self._report(site, body, division, parts, error.what)
+            may_be_old = is_scheduled or problem not in ("", error.what)
+            self._end_division(site, body, parts, error, may_be_old)
             return False
         body.audits.on_audit(time.monotonic() - began_s, is_scheduled)
         if is_whole_audit:
@@ -144,6 +138,20 @@ class Bodies:
             self._report(site, body, division, parts, "its outputs combine in another way")
         self._adopt(body, found, site)
         return False
+
+    def _end_division(
+        self, site: Site, body: Body, parts: Sequence[slice], error: ModelError, may_be_old: bool
+    ) -> None:
+        """Stop dividing a body that has failed its audit. If the fault `may_be_old`, earlier passes are suspect."""
+        division = body.division
+        assert division is not None
+        body.division = None
+        body.reason = error.what
+        self.failures += 1
+        if isinstance(error, Unauditable):
+            self._mesh.on_finding(Finding(f"{error.what}, so it is not divided", "", last_right_step=None))
+        elif may_be_old and not error.what.startswith(FAILED_ON_PART):  # No earlier pass has raised.
+            self._report(site, body, division, parts, error.what)
 
     def on_unaudited_pass(self, site: Site, parts: Sequence[slice]) -> None:
         """Keep a training pass's inputs, in case it is the last one before the weights are saved."""

@@ -74,6 +74,10 @@ class Division(Struct):
     join_bytes: float = 0.0
     has_large_children: bool = False
 
+    def is_like(self, other: Division) -> bool:
+        """Return whether both divide the same inputs, and combine the outputs by the same rules."""
+        return self.batched == other.batched and self.rules == other.rules
+
 
 class _Trial(NamedTuple):
     leaves: list[Any]
@@ -109,31 +113,17 @@ def find_division(
         is_inner: Whether the model makes the call, and may thus rely on changes to its arguments.
         has_micro_batches: Whether parts run one after another, which batch norm does not allow.
     """
-    rows, sizes = count_rows(work.batch), [each.stop - each.start for each in parts]
+    sizes = [each.stop - each.start for each in parts]
     auditor = sizes.index(max(sizes)) if len(sizes) == mesh.size and not has_micro_batches else 0
-    trials, problems, found = _Trials(model, work, mesh.device, is_inner, has_micro_batches), [], None
-    choices = [known.batched] if known else batched_choices(work.batch)
-    attempts = [(each, parts or trial_parts(rows)) for each in choices]
-    for batched, ranges in attempts if not parts or mesh.rank == auditor else ():
-        try:
-            with without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected(model):
-                found = trials.verify(batched, ranges, known)
-            break
-        except ModelError as error:
-            problems.append(error.what)
-            if error.what == SQUEEZED and not parts and rows >= 4 and ranges[0].stop == 1:
-                attempts.append((batched, [slice(0, 2), slice(2, min(5, rows))]))
-        except Exception as error:
-            logger.debug("a trial of a division failed", exc_info=True)
-            found = known if is_out_of_memory(error) else None
-            problems.append(f"{FAILED_ON_PART} with {type(error).__name__}: {error}")
-    ranks = mesh.all_gather("dividing a batch", (found, problems), tuple[Division | None, list[str]])
+    trials = _Trials(model, work, mesh.device, is_inner, has_micro_batches)
+    own = trials.search(parts, known) if not parts or mesh.rank == auditor else (None, [])
+    ranks = mesh.all_gather("dividing a batch", own, tuple[Division | None, list[str]])
     divisions: list[Division] = []
     for division, problems in ranks[auditor : auditor + 1] if parts else ranks:
         if division is None:
             raise ModelError(problems[0].partition("\n")[0][:MAX_REASON], UNDIVIDED)
         divisions.append(division)
-    if any((each.batched, each.rules) != (divisions[0].batched, divisions[0].rules) for each in divisions):
+    if not all(map(divisions[0].is_like, divisions)):
         raise ModelError("the model's outputs depend on the batch in another way on each machine", UNDIVIDED)
     return divisions[0]
 
@@ -159,48 +149,65 @@ class _Trials:
         self._sizes: list[list[int]] = []
         """By pass, the number of values in each call of batch norm."""
 
-    def verify(self, batched: list[int], ranges: Sequence[slice], known: Division | None) -> Division:
+    def search(self, parts: Sequence[slice], known: Division | None) -> tuple[Division | None, list[str]]:
+        """Try each choice of the inputs that have rows. Return the first division that holds, and the problems."""
+        model = self._model
         work = self._work
+        rows = count_rows(work.batch)
+        choices = [known.batched] if known else batched_choices(work.batch)
+        attempts = [(each, parts or trial_parts(rows)) for each in choices]
+        found = None
+        problems: list[str] = []
+        for batched, ranges in attempts:
+            try:
+                with without_zero_weights(model), undone(model, work.function), huggingface.restoring_collected(model):
+                    return self._verify(batched, ranges, known), problems
+            except ModelError as error:
+                problems.append(error.what)
+                if error.what == SQUEEZED and not parts and rows >= 4 and ranges[0].stop == 1:
+                    attempts.append((batched, [slice(0, 2), slice(2, min(5, rows))]))  # Parts of two rows may work.
+            except Exception as error:
+                logger.debug("a trial of a division failed", exc_info=True)
+                found = known if is_out_of_memory(error) else None
+                problems.append(f"{FAILED_ON_PART} with {type(error).__name__}: {error}")
+        return found, problems
+
+    def _verify(self, batched: list[int], ranges: Sequence[slice], known: Division | None) -> Division:
+        """Run the rows of `ranges` together, and then each range. Raises ModelError unless the results agree."""
+        model = self._model
         self._statistics = []
         self._sizes = []
-        baseline = Baseline(self._model)
+        baseline = Baseline(model)
         whole = self._run(batched, slice(0, ranges[-1].stop), baseline, None)
-        norms = comparison.weight_norms(self._model)  # A first pass may clamp or round them, as the real one will.
+        norms = comparison.weight_norms(model)  # A first pass may clamp or round them, as the real one will.
         parts = [self._run(batched, rows, baseline, whole.tracker) for rows in ranges]
-        comparison.check_weights(self._model, norms)
-        is_coarse = comparison.is_coarse(whole.flow, self._device)
-        tolerances = [
-            comparison.HALF_TOLERANCE if is_coarse else each
-            for each in (comparison.OUTPUT_TOLERANCE, comparison.LOSS_TOLERANCE)
-        ]
+
+        comparison.check_weights(model, norms)
         if not whole.flow.is_repeatable:
             raise ModelError("the forward pass draws random integers or a permutation, which may mix examples")
         if self._sizes[0] != list(map(sum, zip_longest(*self._sizes[1:], fillvalue=-math.inf))):
             raise ModelError("the input of a batch norm layer does not consist of the batch's rows")
-        if work.is_loss:
-            losses, weights = [float(each.leaves[0]) for each in parts], [work.weigh(batched, rows) for rows in ranges]
-            comparison.compare_losses(float(whole.leaves[0]), losses, weights, tolerances[1])
-            comparison.compare_counts(whole.terms[0], [part.terms[0] for part in parts], weights)
-        elif any(len(part.leaves) != len(whole.leaves) for part in parts):
-            raise ModelError("the number of the model's outputs depends on the number of examples")
-        rules = [
-            _find_rule(whole, parts, index, known.rules[index : index + 1] if known else (), *tolerances)
-            for index in range(0 if work.is_loss else len(whole.leaves))
-        ]
+        is_coarse = comparison.is_coarse(whole.flow, self._device)
+        if self._work.is_loss:
+            weights = [self._work.weigh(batched, rows) for rows in ranges]
+            losses = [comparison.Loss(float(each.leaves[0]), each.terms[0]) for each in (whole, *parts)]
+            comparison.compare_losses(losses[0], losses[1:], weights, comparison.tolerance(is_coarse, is_loss=True))
+            rules = []
+        else:
+            rules = _find_rules(whole, parts, known.rules if known else [], is_coarse)
         for part in parts:
             _check_code(part, rules or ["mean"])
-        if any(backward_hooks(each) or backward_pre_hooks(each) for each in list(self._model.modules())[1:]):
+        if any(backward_hooks(each) or backward_pre_hooks(each) for each in list(model.modules())[1:]):
             raise ModelError("a module has a backward hook, which must see the whole batch")
-        trackers, least = [each.tracker for each in (whole, *parts)], min(each.stop - each.start for each in ranges)
         return Division(
-            batched,
-            rules,
-            whole.flow.is_random,
-            whole.flow.drawn,
-            len(self._statistics),
-            known.min_rows if known else least,
-            whole.tracker.own_bytes / ranges[-1].stop,
-            self._has_large_children(trackers),
+            batched=batched,
+            rules=rules,
+            is_random=whole.flow.is_random,
+            drawn=whole.flow.drawn,
+            norms=len(self._statistics),
+            min_rows=known.min_rows if known else min(each.stop - each.start for each in ranges),
+            join_bytes=whole.tracker.own_bytes / ranges[-1].stop,
+            has_large_children=self._has_large_children([each.tracker for each in (whole, *parts)]),
         )
 
     def _has_large_children(self, trackers: Sequence[RowTracker]) -> bool:
@@ -288,11 +295,21 @@ def _check_code(part: _Trial, rules: Sequence[Rule]) -> None:
             raise ModelError(f"the forward pass combines the rows of the batch{cause}")
 
 
-def _find_rule(
-    trial: _Trial, by_part: Sequence[_Trial], index: int, known: Sequence[Rule], tolerance: float, exact: float
-) -> Rule:
-    """Return the rule of one output. Equal parts may fit several, and then keep the `known` one."""
-    whole, parts = trial.leaves[index], [each.leaves[index] for each in by_part]
+def _find_rules(whole: _Trial, parts: Sequence[_Trial], known: Sequence[Rule], is_coarse: bool) -> list[Rule]:
+    """Return the rule of each output. Equal parts may fit several, and then keep the `known` one."""
+    if any(len(part.leaves) != len(whole.leaves) for part in parts):
+        raise ModelError("the number of the model's outputs depends on the number of examples")
+    rules = []
+    for index, output in enumerate(whole.leaves):
+        rule = _joining_rule(output, [each.leaves[index] for each in parts], is_coarse)
+        if rule is None:
+            rule = _reducing_rule(output, parts, index, known[index : index + 1], is_coarse)
+        rules.append(rule)
+    return rules
+
+
+def _joining_rule(whole: Any, parts: Sequence[Any], is_coarse: bool) -> Rule | None:
+    """Return the rule of an output that has rows or is no tensor. Return None for a tensor of a fixed shape."""
     if not isinstance(whole, Tensor):
         if isinstance(whole, huggingface.MissingCache) or all(part == whole for part in parts):
             return "same"
@@ -300,18 +317,29 @@ def _find_rule(
     if any(not isinstance(part, Tensor) or part.ndim != whole.ndim for part in parts):
         raise ModelError(SQUEEZED)
     dims = [dim for dim, size in enumerate(whole.shape) if any(part.shape[dim] != size for part in parts)]
-    if len(dims) == 1 and comparison.is_close(whole, torch.cat(tuple(parts), dims[0]), tolerance):
+    if not dims:
+        return None
+    if len(dims) == 1 and comparison.is_close(whole, torch.cat(tuple(parts), dims[0]), comparison.tolerance(is_coarse)):
         return dims[0]
-    if dims:
-        raise ModelError("the model's output for an example depends on the other examples of the batch")
-    fitting: list[Rule] = []
+    raise ModelError("the model's output for an example depends on the other examples of the batch")
+
+
+def _reducing_rule(
+    whole: Tensor, by_part: Sequence[_Trial], index: int, known: Sequence[Rule], is_coarse: bool
+) -> Rule:
+    """Return the rule of output `index`, which has the same shape for any rows, as a loss has."""
+    tolerance = comparison.tolerance(is_coarse, is_loss=True)
+    parts = [each.leaves[index] for each in by_part]
     terms = [each.terms[index] for each in by_part]
+    fitting: list[Rule] = []
     if terms[0] and len(set(map(len, terms))) == 1:
         mean = weighted_mean(*zip(*map(describe_terms, terms), strict=True))
-        is_finite = math.isfinite(float(whole))
-        fitting += ["mean"] * (comparison.is_close(whole, mean, exact) if is_finite else "mean" in known)
-    fitting += ["same"] * (all(part.equal(whole) for part in parts) and by_part[0].levels[index] < Level.TOTAL)
-    fitting += ["sum"] * comparison.is_close(whole, sum(parts), exact)
+        if comparison.is_close(whole, mean, tolerance) if math.isfinite(float(whole)) else "mean" in known:
+            fitting.append("mean")
+    if all(map(whole.equal, parts)) and by_part[0].levels[index] < Level.TOTAL:
+        fitting.append("same")
+    if comparison.is_close(whole, sum(parts), tolerance):
+        fitting.append("sum")
     if not fitting:
         raise ModelError(
             "the model returns a value of the whole batch, such as a loss, that is no sum, and no sum of means"

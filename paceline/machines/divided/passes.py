@@ -344,9 +344,7 @@ def _is_same(one: Tensor, other: Tensor) -> bool:
     """Unlike machines round differently, which may change an element near zero by more than its own size."""
     if not one.is_floating_point():
         return torch.allclose(one, other, comparison.OUTPUT_TOLERANCE)
-    return comparison.is_close(
-        one, other, comparison.HALF_TOLERANCE if one.itemsize < 4 else comparison.OUTPUT_TOLERANCE
-    )
+    return comparison.is_close(one, other, comparison.tolerance(is_coarse=one.itemsize < 4))
 
 
 def micro_ranges(parts: Sequence[slice], count: int) -> list[list[slice]]:

@@ -42,7 +42,7 @@ from paceline.split.sharing.outputs import Forecast, Handover, Summary
 from paceline.split.sharing.resumable import Resumable, Steps, run
 from paceline.split.sharing.script_graph import CollectedCall
 from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRunner
-from paceline.split.sharing.snapshots import Effects, Snapshot, load_buffers
+from paceline.split.sharing.snapshots import Effects, Snapshot, holds_graph, load_buffers
 from paceline.split.whole.scope import using_shards
 from paceline.utils.torch_private import top_saved_tensors_hooks, version_or_zero
 
@@ -504,8 +504,6 @@ class _Surroundings:
         if marks[0] != self._marks[0] and originals is not self._arguments:
             for original, copied in zip(trees.tensors(originals), trees.tensors(self._arguments), strict=False):
                 original.copy_(copied.detach())
-        if any(
-            isinstance(each, Tensor) and each.grad_fn is not None for each in trees.walk(added, enters_objects=True)
-        ):
+        if holds_graph(added):
             return Effects.GRAPH
         return Effects.OTHER if added or marks != self._marks else Effects.NONE

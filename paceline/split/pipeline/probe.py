@@ -20,20 +20,9 @@ from paceline.model.passes.model_state import ModelState
 from paceline.model.passes.script_code import is_script
 from paceline.model.passes.trials import Changes, trial_pass, undone
 from paceline.split.mesh import RankMesh
-from paceline.split.pass_observer import PassObserver, Term
+from paceline.split.pass_observer import PassObserver
 from paceline.split.pipeline.plan import WHOLE_BATCHES, Call, Flaw, Plan, StageFinished
-from paceline.split.sharing import capture_wrappers, huggingface
-from paceline.split.sharing.comparison import (
-    HALF_TOLERANCE,
-    LOSS_TOLERANCE,
-    OUTPUT_TOLERANCE,
-    check_weights,
-    compare_counts,
-    compare_losses,
-    is_close,
-    is_coarse,
-    weight_norms,
-)
+from paceline.split.sharing import capture_wrappers, comparison, huggingface
 from paceline.split.sharing.dataflow import END, WITHOUT_STAGES, Dataflow, Source, side_channel_error
 from paceline.split.sharing.interception import Interceptor, Invocation
 from paceline.split.sharing.messages import Channel, encode
@@ -103,7 +92,9 @@ class Probe:
         if not plan.calls:
             return plan
         whole.outputs = [call.prune(output, END) for call, output in zip(plan.calls, whole.outputs, strict=False)]
-        norms = weight_norms(self._placement.model)  # A first pass may clamp or round them, as the real one will.
+        norms = comparison.weight_norms(
+            self._placement.model
+        )  # A first pass may clamp or round them, as the real one will.
         traces = self._channel.mesh.all_gather("pipeline outputs", (whole.is_self_contained(), whole.changes.buffers))
         plan.has_self_contained_end = all(is_self_contained for is_self_contained, _ in traces)
         plan.changed_buffers = tuple({name: None for _, names in traces for name in names})
@@ -118,22 +109,24 @@ class Probe:
             check_buffers(self._placement, parts[-1].changes.buffers, len(samples))
             if parts[-1].flow.units != whole.flow.units:
                 raise changed_path_error()
-        check_weights(self._placement.model, norms)
+        comparison.check_weights(self._placement.model, norms)
         if len(samples) > 1:
-            self._consensus.check()
-            flags = whole.flow.is_repeatable, is_coarse(whole.flow, self._channel.device)
-            repeatable, coarse = zip(*self._channel.mesh.all_gather("pipeline tolerance", flags), strict=True)
-            tolerance = HALF_TOLERANCE if any(coarse) else LOSS_TOLERANCE if work.is_loss else OUTPUT_TOLERANCE
-            plan.is_repeatable = all(repeatable)
-            tolerance = tolerance if plan.is_repeatable else math.inf
-            if work.is_loss:
-                weights = [work.weigh(batched, rows) for rows in samples]
-                compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
-                compare_counts(whole.terms, [part.terms for part in parts], weights)
-            else:
-                for index, call in enumerate(plan.calls):
-                    _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
+            self._compare(work, plan, whole, parts, samples)
         return plan
+
+    def _compare(self, work: Workload, plan: Plan, whole: _Trial, parts: list[_Trial], samples: list[slice]) -> None:
+        """Raise ModelError unless the micro-batches give the loss or the outputs of the whole batch."""
+        self._consensus.check()
+        flags = whole.flow.is_repeatable, comparison.is_coarse(whole.flow, self._channel.device)
+        repeatable, coarse = zip(*self._channel.mesh.all_gather("pipeline tolerance", flags), strict=True)
+        plan.is_repeatable = all(repeatable)
+        tolerance = comparison.tolerance(any(coarse), work.is_loss) if plan.is_repeatable else math.inf
+        if work.is_loss:
+            weights = [work.weigh(plan.batched, rows) for rows in samples]
+            comparison.compare_losses(whole.loss, [part.loss for part in parts], weights, tolerance)
+        else:
+            for index, call in enumerate(plan.calls):
+                _compare_outputs(call, whole.outputs[index], [part.outputs[index] for part in parts], tolerance)
 
     def _find_counter(self, state: ModelState, before: Numbers, repeat: Callable[[], object]) -> Flaw | None:
         """Find a number that the latest trial has changed, and that the same rows change once more."""
@@ -228,8 +221,7 @@ class _Trial:
         self.outputs: list[Any] = []
         self.changes = Changes()
         self.flaw: Flaw | None = None
-        self.loss = math.nan
-        self.terms: list[Term] = []
+        self.loss = comparison.Loss(math.nan, [])
         self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
         self.borrow: Callable[[Unit, torch.device], contextlib.AbstractContextManager[None]] | None = None
         self._owner, self._is_sendable = 0, False
@@ -245,7 +237,7 @@ class _Trial:
             if not isinstance(result, Tensor) or result.numel() != 1:
                 found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
                 raise ModelError(f"loss_fn returned {found}", "return the mean loss as a tensor with one element")
-            self.loss, self.terms = float(result), observer.copied_terms(result)
+            self.loss = comparison.Loss(float(result), observer.copied_terms(result))
         # The result may be an object of any class, such as a distribution.
         caches = huggingface.find_caches
         attributes = [getattr(leaf, "__dict__", None) for leaf in trees.leaves(result) if not caches(leaf)]
@@ -396,7 +388,7 @@ def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: fl
                     call.batch_dims[index] = dim
     joined = call.join([call.prune(part, END) for part in parts])
     for expected, found in zip(trees.leaves(whole), trees.leaves(joined), strict=True):
-        if not isinstance(found, trees.Placeholder) and not is_close(expected, found, tolerance):
+        if not isinstance(found, trees.Placeholder) and not comparison.is_close(expected, found, tolerance):
             raise ModelError(
                 f"the output of {call.unit.name} changes when the batch is divided into micro-batches",
                 f"give inputs the batch dimension first and keep examples independent, or {WHOLE_BATCHES}",

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -32,6 +32,20 @@ CHUNK_ELEMENTS = 2**20
 """Tensors are compared in parts of this size, because float32 copies of the logits may not fit."""
 
 
+class Loss(NamedTuple):
+    """A trial's loss, and the means of which it is the sum."""
+
+    value: float
+    terms: Sequence[Term]
+
+
+def tolerance(is_coarse: bool, is_loss: bool = False) -> float:
+    """Return the relative difference that rounding explains in an output or a loss."""
+    if is_coarse:
+        return HALF_TOLERANCE
+    return LOSS_TOLERANCE if is_loss else OUTPUT_TOLERANCE
+
+
 def is_coarse(flow: Dataflow, device: torch.device) -> bool:
     """Return whether a trial pass has computed with fewer bits than those of float32."""
     return flow.has_half_precision or not has_full_precision(device)
@@ -50,19 +64,22 @@ def check_weights(model: nn.Module, before: dict[str, float]) -> None:
             raise ModelError(what, "change it in the training loop instead")
 
 
-def compare_losses(whole: float, losses: Sequence[float], weights: Sequence[float], tolerance: float) -> None:
-    terms = [loss * weight / sum(weights) for loss, weight in zip(losses, weights, strict=True) if weight]
-    if terms and abs(sum(terms) - whole) > tolerance * max(sum(map(abs, terms)), 0.1):
+def compare_losses(whole: Loss, parts: Sequence[Loss], weights: Sequence[float], tolerance: float) -> None:
+    """Raise ModelError unless the loss of some rows is the weighted mean of their parts' losses."""
+    terms = [part.value * weight / sum(weights) for part, weight in zip(parts, weights, strict=True) if weight]
+    if terms and abs(sum(terms) - whole.value) > tolerance * max(sum(map(abs, terms)), 0.1):
         raise ModelError(
-            f"loss_fn returns {whole:.7g} for two micro-batches together, but their weighted mean is {sum(terms):.7g}",
+            f"loss_fn returns {whole.value:.7g} for two micro-batches together, but their weighted mean is "
+            f"{sum(terms):.7g}",
             f"{WEIGHT_FIX}. If the loss compares examples, as a contrastive loss does, use loss.backward()",
         )
+    _compare_counts(whole.terms, [part.terms for part in parts], weights)
 
 
-def compare_counts(whole: Sequence[Term], parts: Sequence[Sequence[Term]], weights: Sequence[float]) -> None:
+def _compare_counts(whole: Sequence[Term], parts: Sequence[Sequence[Term]], weights: Sequence[float]) -> None:
     """Raise ModelError if the means in a loss have counted other things than the parts' weights have.
 
-    `compare_losses` misses that while all tokens have nearly the same loss, above all in half precision.
+    The losses' values do not show that while all tokens have nearly the same loss, above all in half precision.
     """
     if not sum(weights) or any(len(terms) != len(whole) for terms in parts):
         return

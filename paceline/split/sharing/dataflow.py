@@ -165,39 +165,47 @@ class Dataflow(ConstantDraws):
         self.mutated.update(self._producers[each] for each in storages if each in self._producers)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operator without randomness, and pass the sources of its inputs on to what it writes."""
+        kwargs = kwargs or {}
         if kernels.is_storage_operation(func, args):
-            return func(*args, **(kwargs or {}))
+            return func(*args, **kwargs)
         name = kernels.operator_name(func)
-        args, kwargs = list(args), kwargs or {}
-        reads_only_shape = name.endswith("_like") or name.startswith("new_")
-        inputs = [] if reads_only_shape else trees.tensors((args, kwargs))
+        inputs = [] if kernels.reads_only_shape(name) else trees.tensors((args, kwargs))
         self._check_parameters(inputs)
         written = written_tensors(func, args, kwargs)
         if name == "copy" and view_base(args[0]) is None:  # It replaces all values.
             self._mark_filled(_storage(args[0]))
         sources = self.sources(inputs)
         result, is_random = self.call(func, args, kwargs, self._scalar_draw if self._call is None else DRAW)
-        outputs = trees.tensors(result)
-        self.has_half_precision |= any(each.dtype in (torch.float16, torch.bfloat16) for each in outputs)
+
         if self._call is not None:
             self.read(sources, self._call)
-            if sources or any(id(tensor) in self._allowed for tensor in inputs):
+            if sources or not self._allowed.isdisjoint(map(id, inputs)):  # It depends on the unit's inputs or weights.
                 sources = {Source("internal", self._call)}
         elif is_random:
             sources.add(Source("random", len(self.units)))
-        elif isinstance(result, bool | int | float) or name in ("nonzero", "masked_select"):
-            # The values can steer Python code or decide a shape, so every later stage needs them.
+        else:
+            self._note_value_read(name, sources, result)
+        self._label(sources, inputs, written, trees.tensors(result))
+        if kernels.is_allocation(name):
+            self._on_allocation(_storage(result))
+        return result
+
+    def _note_value_read(self, name: str, sources: set[Source], result: Any) -> None:
+        """Values that can steer outer code or decide a shape are needed by every later stage."""
+        is_number = isinstance(result, bool | int | float)
+        if is_number or name in ("nonzero", "masked_select"):
             self.read((source for source in sources if source.kind != "random"), END)
-            self.last_value_read = (
-                len(self.units) if sources and not isinstance(result, Tensor) else self.last_value_read
-            )
+        if is_number and sources:
+            self.last_value_read = len(self.units)
+
+    def _label(self, sources: set[Source], inputs: list[Tensor], written: list[Tensor], outputs: list[Tensor]) -> None:
+        """Give these sources to an operator's new and overwritten storages. A view keeps those of its storage."""
+        self.has_half_precision |= any(each.dtype in (torch.float16, torch.bfloat16) for each in outputs)
         self._note_writes(map(_storage, written))
         aliased = {id(_storage(tensor)) for tensor in inputs}
         for tensor in written + [tensor for tensor in outputs if id(_storage(tensor)) not in aliased]:
             self._sources[_storage(tensor)] = sources
-        if kernels.is_allocation(name):
-            self._on_allocation(_storage(result))
-        return result
 
     def _check_parameters(self, inputs: list[Tensor]) -> None:
         for tensor in inputs:

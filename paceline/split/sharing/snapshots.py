@@ -53,7 +53,7 @@ class Snapshot:
     def __init__(self, module: nn.Module) -> None:
         self._state = ModelState(module, ()).copy_values(max_elements=MAX_COMPARED_ELEMENTS)
         self._module = module
-        self._buffers = {name: (each, _version(each)) for name, each in module.named_buffers()}
+        self._buffers = {name: (each, version_or_zero(each)) for name, each in module.named_buffers()}
         self._parameters = [
             dict.values(own_parameters(each)) for each in self._state.modules if isinstance(own_parameters(each), dict)
         ]
@@ -61,7 +61,7 @@ class Snapshot:
     @property
     def is_current(self) -> bool:
         """Whether nothing has changed. It waits at most once for each device."""
-        has_versions = all(_version(each) == version for each, version in self._buffers.values())
+        has_versions = all(version_or_zero(each) == version for each, version in self._buffers.values())
         return has_versions and not self._state.changed_values() and not self._state.is_written()
 
     @functools.cached_property
@@ -86,28 +86,19 @@ class Snapshot:
             return [attributes, *(digest_of(each.detach()) for each in weights if each.layout is torch.strided)]
         return [
             attributes,
-            *map(_version, weights),
+            *map(version_or_zero, weights),
             *((version_of(each.values), each.writes) for each in aliases if each is not None),
         ]
 
     def effects(self) -> tuple[Effects, dict[str, Tensor]]:
         """Return what has changed since the snapshot, and the buffers among that."""
-        tables = (
-            global_forward_pre_hooks,
-            global_forward_hooks,
-            global_backward_hooks,
-        )
-        if self._has_unfollowed_hooks or any(
-            package_of(hook) != "paceline" for each in tables for hook in each.values()
-        ):
+        if self._has_unfollowed_hooks or _has_global_hooks() or _has_foreign_hook(global_backward_hooks):
             return Effects.GRAPH, {}
         if self.is_current:
             return Effects.NONE, {}
         changed = [*self._state.changed_values(), *self._state.written()]
-        changed += [each for each, version in self._buffers.values() if _version(each) != version]
-        if any(
-            isinstance(leaf, Tensor) and leaf.grad_fn is not None for leaf in trees.walk(changed, enters_objects=True)
-        ):
+        changed += [each for each, version in self._buffers.values() if version_or_zero(each) != version]
+        if holds_graph(changed):
             return Effects.GRAPH, {}
         ids = set(map(id, changed))
         buffers = {name: each for name, each in self._module.named_buffers() if id(each) in ids}
@@ -119,9 +110,7 @@ class Snapshot:
 
     def covers(self, modules: Iterable[nn.Module]) -> bool:
         """Return whether `replayed` brings back all that a call of these modules reads, apart from their weights."""
-        tables = global_forward_pre_hooks, global_forward_hooks
-        has_global_hooks = any(package_of(hook) != "paceline" for each in tables for hook in each.values())
-        return not has_global_hooks and self._covered.issuperset(modules)
+        return not _has_global_hooks() and self._covered.issuperset(modules)
 
     @functools.cached_property
     def _covered(self) -> set[nn.Module]:
@@ -162,5 +151,17 @@ def load_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
             buffer.data = values.to(buffer.device)
 
 
-def _version(tensor: Tensor) -> int:
-    return version_or_zero(tensor)
+def holds_graph(values: Any) -> bool:
+    """Return whether a tensor with a graph is among these values, or in their containers and attributes."""
+    return any(
+        isinstance(each, Tensor) and each.grad_fn is not None for each in trees.walk(values, enters_objects=True)
+    )
+
+
+def _has_global_hooks() -> bool:
+    """Return whether other code than paceline's watches the forward pass of every module."""
+    return _has_foreign_hook(global_forward_pre_hooks) or _has_foreign_hook(global_forward_hooks)
+
+
+def _has_foreign_hook(table: dict[int, Any]) -> bool:
+    return any(package_of(hook) != "paceline" for hook in table.values())

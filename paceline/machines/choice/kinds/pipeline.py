@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from msgspec.structs import replace
@@ -120,59 +120,53 @@ class Pipelined(WayKind[Pipeline]):
 
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
         count = way.micro_batches
-        indices = profile.stage_indices(way)
         outer = profile.outer
-        machines = [profile.machines[rank] for rank in way.ranks]
-        rows = profile.rows / way.micro_batches
-        stages = profile.stages(way)
-        whole_s = [each.pass_s(rows) for each in machines]
-        forward_s = [
-            timing.TASK_S + s * sum(each.forward for each in own) for s, own in zip(whole_s, stages, strict=True)
-        ]
-        backward_s = [
-            s * sum(timing.backward_share(each, way.recomputes) for each in own)
-            for s, own in zip(whole_s, stages, strict=True)
-        ]
-        hops = [
-            (layer, pair) for layer, pair in zip(profile.layers, pairwise(indices), strict=False) if len(set(pair)) > 1
-        ]
-        sent: Counter[tuple[int, int]] = Counter()
-        for layer, pair in hops:
-            sent[pair] += math.ceil(layer.output_bytes * rows * profile.activation_scale)
-        links_s = [_hop_s(profile, way, pair, nbytes, 0) for pair, nbytes in sent.items()]
-        delay_s = sum(_hop_s(profile, way, pair, 0, 1) for _, pair in hops)
+        indices = profile.stage_indices(way)
+        last = indices[-1]
 
-        def through(times_s: Sequence[float], links_s: Sequence[float]) -> float:
-            return float(pipeline.uneven_time(Count(count), tuple(map(Seconds, (*times_s, *links_s)))))
-
-        loss_s = (outer.forward + outer.backward) * machines[indices[-1]].pass_s(
-            rows if profile.is_loss else profile.rows
-        )
+        # These times are for one micro-batch, by stage or by link.
+        forward_s = [timing.TASK_S + each for each in _stage_times_s(profile, way, lambda layer: layer.forward)]
+        backward_s = _stage_times_s(profile, way, lambda layer: timing.backward_share(layer, way.recomputes))
+        deferred_s = _stage_times_s(profile, way, _deferred)
         busy_s = [forward + backward for forward, backward in zip(forward_s, backward_s, strict=True)]
+        links_s, delay_s = _link_times_s(profile, way)
+
+        def sweep_s(stages_s: Sequence[float]) -> float:
+            """Return the time in which all micro-batches pass through such stages, and through the links."""
+            return float(pipeline.uneven_time(Count(count), tuple(map(Seconds, (*stages_s, *links_s)))))
+
+        # The first pass fills and empties the pipeline.
+        loss_rows = profile.rows / count if profile.is_loss else profile.rows
+        loss_s = (outer.forward + outer.backward) * profile.machines[way.ranks[last]].pass_s(loss_rows)
         if profile.is_loss:
-            busy_s[indices[-1]] += loss_s
-            passes_s = through(busy_s, links_s) + sum(links_s)
+            busy_s[last] += loss_s
+            passes_s = sweep_s(busy_s) + sum(links_s)
         else:  # The loss of the whole batch lies between two separate sweeps.
-            passes_s = through(forward_s, links_s) + loss_s + through(backward_s, links_s)
-            busy_s[indices[-1]] += loss_s / count
-        deferred_s = [s * sum(map(_deferred, own)) for s, own in zip(whole_s, stages, strict=True)]
-        passes_s -= sum(deferred_s) - max(deferred_s)
+            passes_s = sweep_s(forward_s) + loss_s + sweep_s(backward_s)
+            busy_s[last] += loss_s / count
+        passes_s -= sum(deferred_s) - max(deferred_s)  # The stages compute their weights' gradients at the same time.
         passes_s += 2 * delay_s + timing.send_s(profile, way, outer.trained_bytes, 2)
+
         # Further passes overlap, if the stages have room for their activations. A tied head makes the first stage wait.
         period_s = count * max(*busy_s, *links_s, 0.0)
-        if profile.is_serial or (hops and indices[-1] == indices[0]):
+        if profile.is_serial or (links_s and last == indices[0]):
             forward_loss_s = loss_s * outer.forward / (outer.forward + outer.backward or 1)
-            chain_s = through(forward_s, links_s) + forward_loss_s + max(delay_s, timing.send_s(profile, way, 0, 2))
-            blocked_s = sum(whole - deferred for whole, deferred in zip(backward_s, deferred_s, strict=True)) * BLOCKING
-            period_s = max(period_s, chain_s + blocked_s * bool(hops))
-        if profile.passes_per_sum > 1 and any(
-            count * micro_batch_bytes(profile, way, index) > peak_memory.spare_bytes(machines[index], need)
-            for index, need in enumerate(self.needs(profile, way))
-        ):
-            period_s = passes_s
-        passes_s += (profile.passes_per_sum - 1) * min(period_s, passes_s)
-        passes_s *= UNTRIED_FACTOR if profile.is_outline else 1.0
+            chain_s = sweep_s(forward_s) + forward_loss_s + max(delay_s, timing.send_s(profile, way, 0, 2))
+            blocked_s = BLOCKING * (sum(backward_s) - sum(deferred_s)) if links_s else 0.0
+            period_s = max(period_s, chain_s + blocked_s)
+        if profile.passes_per_sum > 1:
+            can_overlap = self._has_room_for_second_pass(profile, way)
+            passes_s += (profile.passes_per_sum - 1) * (min(period_s, passes_s) if can_overlap else passes_s)
+        if profile.is_outline:
+            passes_s *= UNTRIED_FACTOR
         return passes_s, [profile.passes_per_sum * count * each for each in busy_s]
+
+    def _has_room_for_second_pass(self, profile: Profile, way: Way) -> bool:
+        for index, need in enumerate(self.needs(profile, way)):
+            spare = peak_memory.spare_bytes(profile.machines[way.ranks[index]], need)
+            if way.micro_batches * micro_batch_bytes(profile, way, index) > spare:
+                return False
+        return True
 
     def holders(self, profile: Profile, way: Way) -> list[set[int]]:
         return [{way.ranks[index]} for index in profile.stage_indices(way)]
@@ -256,6 +250,25 @@ def _check_blocks(shared: SharedModel, work: Workload) -> None:
 def _is_faster(profile: Profile, rank: int) -> bool:
     own_s, leader_s = (profile.machines[each].pass_s(profile.rows) for each in (rank, 0))
     return own_s < (1 - 2 * MIN_GAIN) * leader_s
+
+
+def _stage_times_s(profile: Profile, way: Way, share_of: Callable[[Layer], float]) -> list[float]:
+    """Return each stage's time for one micro-batch. `share_of` gives a layer's share of a whole pass."""
+    rows = profile.rows / way.micro_batches
+    stages = zip(way.ranks, profile.stages(way), strict=True)
+    return [profile.machines[rank].pass_s(rows) * sum(map(share_of, layers)) for rank, layers in stages]
+
+
+def _link_times_s(profile: Profile, way: Way) -> tuple[list[float], float]:
+    """Return how long one micro-batch occupies each link between two stages, and the latency of all its hops."""
+    rows = profile.rows / way.micro_batches
+    sent = Counter[tuple[int, int]]()
+    delay_s = 0.0
+    for layer, pair in zip(profile.layers, pairwise(profile.stage_indices(way)), strict=False):
+        if pair[0] != pair[1]:
+            sent[pair] += math.ceil(layer.output_bytes * rows * profile.activation_scale)
+            delay_s += _hop_s(profile, way, pair, 0, 1)
+    return [_hop_s(profile, way, pair, nbytes, 0) for pair, nbytes in sent.items()], delay_s
 
 
 def _hop_s(profile: Profile, way: Way, stages: tuple[int, int], nbytes: float, latencies: int) -> float:
