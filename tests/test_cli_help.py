@@ -48,6 +48,16 @@ def test_help_ends_with_the_settings(command: str, capsys: pytest.CaptureFixture
     assert "[default: bsp]" in " ".join(capsys.readouterr().out.split())
 
 
+def test_the_help_of_run_begins_with_one_screen_of_everyday_flags(capsys, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert cli.run(["run", "--help"]) == 0
+    first_screen = "\n".join(capsys.readouterr().out.splitlines()[:24])
+    flags = re.findall(r"^ *(--[a-z-]+) .*\. *$", first_screen, re.MULTILINE)
+    settings = {f"--{field.name.replace('_', '-')}" for field in dataclasses.fields(Job)}
+    assert len(flags) == 12
+    assert set(flags) <= settings | set(OWN_FLAGS["run"])
+
+
 @pytest.mark.parametrize("command", OWN_FLAGS)
 def test_a_commands_own_flags_are_not_read_as_settings(command: str) -> None:
     for argument in cli.app[command].assemble_argument_collection():

@@ -38,10 +38,23 @@ def run(
 ) -> int:
     """Run a training command on several machines: `paceline run --machines 2 -- python train.py`.
 
-    A program that uses Trainer, accelerate or Lightning needs no change. With --listen 0.0.0.0:7000, this machine is
-    one of them, and the others use `paceline join`. With --hosts gpu2,me@rented:2222, it starts them over ssh.
-    Without either, all run here. The default is --machines 2.
-    For a program that is written for torchrun, use --ddp --workers 2.
+    A program that uses Trainer, accelerate or Lightning needs no change. Without --hosts or --listen, all copies
+    run here. Most runs need only these flags:
+
+    ```text
+    --machines N        Train as one process would, on N machines (default: 2).
+    --workers N         Or give N workers a whole batch each, as DDP does.
+    --ddp               With --workers: run a program written for torchrun.
+    --hosts A,B         Start the other machines over ssh, as gpu2,me@far:2222.
+    --env NAME          Send this secret variable to the hosts.
+    --listen HOST:PORT  Let other machines join with `paceline join`.
+    --offer-project     Let them fetch this folder.
+    --devices N         Use so many of this machine's GPUs, or all.
+    --codec auto        Compress the gradients if the link is slow.
+    --name NAME         Keep the run in runs/NAME.
+    --resume runs/NAME  Continue a run from its newest checkpoint.
+    --detach            Continue in the background.
+    ```
     """
     from paceline.cli import background
     from paceline.launching.machine_options import MachineOptions

@@ -7,7 +7,7 @@ import pytest
 
 from paceline import job as jobs
 from paceline.cli.entry_point import settings_as_sets
-from paceline.cli.run import _job
+from paceline.cli.run import _job, _with_hosts
 from paceline.errors import JobError
 from paceline.run.api.run import _with_seed
 from paceline.run.launcher import modes
@@ -30,6 +30,14 @@ def suggested(error):
 def test_other_settings_leave_the_run_on_two_machines(flags):
     job = job_of(flags)
     assert (job.machines, job.max_workers) == (2, 1)
+
+
+@pytest.mark.parametrize("flags", ["", "--when bsp", "--micro-batches 4", "--pipeline 2", "--turns 2,1", "--workers 2"])
+def test_hosts_change_only_where_the_copies_run(flags):
+    """A host may be lost, and needs the project."""
+    sets = settings_as_sets(["run", *flags.split(), "--hosts", "gpu2", "--", "train.py", "a b"])[2::2]
+    with_hosts = _with_hosts(_job("", sets, ""), "", sets, "", devices=1)
+    assert jobs.job(with_hosts, hosts=[], offer_project=False, fewest_machines=0) == job_of(flags)
 
 
 def test_one_machine_has_one_batch():
