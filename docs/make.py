@@ -5,7 +5,6 @@ import inspect
 import re
 import sys
 import textwrap
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -291,7 +290,7 @@ def combinations_page() -> Iterator[str]:
         "[settings of its own](federated-settings.md): its sites always take local steps, and may come and go."
     )
     yield "## Backends"
-    yield "The columns are values of `via`. An overridden setting is replaced, with a `paceline.errors.SettingWarning`."
+    yield "The columns are values of `via`."
     rows = []
     for setting in SETTINGS:
         label = ", ".join(f"{key} = {value}" for key, value in setting.items())
@@ -320,13 +319,10 @@ def support(first: str, second: str) -> str:
 
 def outcome(via: str, setting: dict[str, Any]) -> str:
     """Build a job with this combination, and say what its validation does."""
-    with warnings.catch_warnings(action="error", category=errors.SettingWarning):
-        try:
-            jobs.job(workers=4, via=via, **setting)
-        except errors.JobError:
-            return "**no**"
-        except errors.SettingWarning:
-            return "overridden"
+    try:
+        jobs.job(workers=4, via=via, **setting)
+    except errors.JobError:
+        return "**no**"
     return "yes"
 
 

@@ -195,7 +195,7 @@ class Stopped(SystemExit):
 
 
 class SettingWarning(UserWarning):
-    """A setting has no effect, because another one overrides it."""
+    """A federation's setting misses its purpose in part: initial weights are ignored, or masked updates saturate."""
 
 
 def exit_message(error: PacelineError) -> str:

@@ -6,7 +6,6 @@ import os
 import re
 import sys
 import tomllib
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +20,7 @@ from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers, to_plain
 from paceline.config.values import label, policy
 from paceline.costs.units import Seconds
-from paceline.errors import JobError, SettingWarning, nearest
+from paceline.errors import JobError, nearest
 from paceline.links.emulation import NetworkSpec
 from paceline.policies import BSP, Policy
 from paceline.store import migration
@@ -272,15 +271,15 @@ class Job:
             codecs.check(self)
         validation.check(self)
         for key, value in self.exchange.settle(self).items():
-            self._warn_if_overridden(key, value)
+            self._refuse_if_overridden(key, value)
             fields[key] = value
 
-    def _warn_if_overridden(self, key: str, value: Any) -> None:
+    def _refuse_if_overridden(self, key: str, value: Any) -> None:
         given, used = shown(getattr(self, key)), shown(value)
         is_default = self.when is _DEFAULT_POLICY if key == "when" else given == shown(getattr(Job(), key))
         if given != used and not is_default:
             what = f'{key} = {given} has no effect with via = "{self.via}", which uses {key} = {used}'
-            warnings.warn(f'{what}; leave {key} out, or use via = "servers"', SettingWarning, stacklevel=1)
+            raise JobError(what, f'leave {key} out or set it to {used}, or use via = "servers"')
 
     @property
     def interval(self) -> Every:

@@ -1,4 +1,4 @@
-"""Settings as people type them, input limits, and warnings about overridden settings."""
+"""Settings as people type them, input limits, and settings that a backend overrides."""
 
 import re
 
@@ -9,7 +9,7 @@ from paceline.cli.entry_point import settings_as_sets
 from paceline.cli.training import job_from_arguments
 from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS
-from paceline.errors import JobError, SettingWarning
+from paceline.errors import JobError
 from paceline.job import job, to_table, to_toml, with_sets
 from paceline.utils.user_input import MAX_FILE_BYTES
 
@@ -97,16 +97,14 @@ def test_job_files_as_editors_save_them(tmp_path, encoding, newline):
         ("servers", "colocated", "gossip"),
     ],
 )
-def test_an_overridden_setting_warns_once(key, value, via):
-    with pytest.warns(SettingWarning, match=f"{key} = {value} has no effect") as caught:
-        job(**to_table(job(via=via, **{key: value})))
-    assert len(caught) == 1
+def test_a_setting_that_the_backend_overrides_is_refused(key, value, via):
+    with pytest.raises(JobError, match=f"{key} = {value} has no effect"):
+        job(via=via, **{key: value})
 
 
-def test_defaults_and_presets_do_not_warn(recwarn):
+def test_defaults_and_presets_are_not_overridden():
     for settings in [{"via": "shared"}, {"via": "allreduce", "servers": 1}, *({"preset": name} for name in PRESETS)]:
-        job(**settings)
-    assert not [warning for warning in recwarn if warning.category is SettingWarning]
+        job(**to_table(job(**settings)))
 
 
 def test_input_beyond_a_limit_gets_an_error(tmp_path, capsys):

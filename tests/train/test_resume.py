@@ -124,7 +124,7 @@ def test_resumes_to_the_same_weights(kind: str, never_stopped: Callable[[str], R
 
 @pytest.mark.parametrize(
     "settings",
-    [{"workers": 3, "servers": 1}, {"when": "ssp:1"}, {"workers": 1, "servers": 1, "via": "shared"}],
+    [{"workers": 3, "servers": 1}, {"when": "ssp:1"}, {"workers": 1, "servers": 1, "via": "shared", "when": "asp"}],
     ids=["others", "policy", "exchange"],
 )
 def test_resumes_with_other_settings(never_stopped: Callable[[str], Run], tmp_path: Path, settings: Settings) -> None:
