@@ -68,7 +68,7 @@ def events(study: federated.Federation, kind: str) -> list[dict]:
 
 
 def test_an_enrolment_keeps_its_keys_and_port_and_runs_one_study_at_a_time(capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["federate", "enroll", "e", "--sites", "a,b"]) == 0
+    assert cli.run(["federate", "enrol", "e", "--sites", "a,b"]) == 0
     assert [Path(line).name for line in capsys.readouterr().out.splitlines()] == ["a.key", "b.key"]
     before = key("a")
     assert list(federated.enrol("e", sites="a,c")) == ["c"]
