@@ -9,7 +9,7 @@ from paceline.federated.settings import Settings
 
 def test_a_file_with_overrides(tmp_path):
     (tmp_path / "train.py").touch()
-    (path := tmp_path / "f.toml").write_text('script = "train.py:main"\nLocal-Steps = 3\ndeadline = "2min"')
+    (path := tmp_path / "f.toml").write_text('script = "train.py:main"\nLocal-Steps = 3\ndeadline_s = "2min"')
     settings = Settings.load(path, local_steps="5", algorithm="FedAdam:.1,tau=1e-8", local_layers="a, b", codec="FP16")
     assert (settings.script, settings.local_steps, settings.deadline_s) == (f"{tmp_path}/train.py:main", 5, 120)
     assert (settings.method, settings.local_layers, settings.codec) == (FedAdam(0.1, tau=1e-8), ["a", "b"], "half")
