@@ -9,7 +9,7 @@ import pytest
 
 import paceline
 from paceline.launching.processes.spec import ProcessSpec
-from paceline.launching.processes.supervisor import Supervisor
+from paceline.run.launcher.launched_process import Supervisor
 from tests.scripts import trains
 from tests.support.raw_events import read
 

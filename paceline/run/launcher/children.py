@@ -15,12 +15,12 @@ from paceline.config.cpu_count import cores
 from paceline.job import Job
 from paceline.launching.processes.fork_client import ForkServer, ensure_fork_server
 from paceline.launching.processes.spec import ProcessSpec, needs_torch_at_start
-from paceline.launching.processes.supervisor import Process, Supervisor
 from paceline.launching.script.static_analysis import leading_imports
 from paceline.links import transport
 from paceline.monitor.live.progress import Progress
 from paceline.protocol.lifecycle.supervision import CloseListeners, Command, EndAll, Kill, Replace, Supervision, Tell
 from paceline.protocol.membership.leases import Member
+from paceline.run.launcher.launched_process import Process, Supervisor
 from paceline.store.checkpoints import failed_checks
 from paceline.store.events.event_log import EventLog
 from paceline.store.events.restarts import has_restarted, memory_restarts

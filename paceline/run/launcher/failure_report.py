@@ -4,8 +4,8 @@ from pathlib import Path
 
 from paceline.errors import PacelineError, ResumeError, ServerLost, Suspended, TrainError, by_name
 from paceline.job import Job
-from paceline.launching.processes.supervisor import Process
 from paceline.protocol.lifecycle.supervision import Report
+from paceline.run.launcher.launched_process import Process
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.events import event_types as ev
 from paceline.store.events.best_effort_file import UNRECORDED
