@@ -15,11 +15,9 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -32,6 +30,8 @@ from paceline.launching.processes import fork_client, setup
 from paceline.links.emulation import namespaces
 from paceline.run.launcher import follower_processes
 from paceline.run.session import fork_server
+from paceline.supervisor.child import Child
+from paceline.supervisor.lifeline import die_with_parent
 from tests.support.raw_events import stream
 
 STARTED = "--- started ---"
@@ -167,8 +167,7 @@ class Cluster(contextlib.ExitStack):
             if self._has_follower:
                 follower = _Follower(words)
                 (self.folder / f"follower-{host}.{follower.pid}").touch()
-                starter = SimpleNamespace(**vars(subprocess) | {"Popen": follower.start})
-                patches.enter_context(mock.patch.object(follower_processes, "subprocess", starter))
+                patches.enter_context(mock.patch.object(follower_processes, "repeat_command", follower.start))
             return cli.run(words)
 
     def _launch(self) -> int:
@@ -199,7 +198,7 @@ class Cluster(contextlib.ExitStack):
             os.waitpid(pid, 0)
 
 
-class _Follower:
+class _Follower(Child):
     """A split worker's second rank. It is forked before its leader has threads or sockets, and waits for `start`."""
 
     def __init__(self, words: list[str]) -> None:
@@ -213,9 +212,9 @@ class _Follower:
         self.pid = _fork(main)
         self.returncode: int | None = None
 
-    def start(self, _command: list[str], env: Mapping[str, str], **_: Any) -> _Follower:
-        """Take the place of `subprocess.Popen`."""
-        self._pipe.send(env)
+    def start(self, environment: Mapping[str, str], _inherited: object) -> _Follower:
+        """Take the place of `repeat_command`."""
+        self._pipe.send(environment)
         return self
 
     def poll(self) -> int | None:
@@ -223,16 +222,9 @@ class _Follower:
             self.returncode = os.waitstatus_to_exitcode(ended[1])
         return self.returncode
 
-    def wait(self, timeout_s: float) -> None:
-        until_s = time.monotonic() + timeout_s
-        while self.poll() is None:
-            if time.monotonic() > until_s:
-                raise subprocess.TimeoutExpired("a follower", timeout_s)
-            time.sleep(0.02)
-
-    def kill(self) -> None:
+    def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, signal.SIGKILL)
+            os.kill(self.pid, number)
 
 
 def _fork(main: Callable[[], int]) -> int:
@@ -240,7 +232,7 @@ def _fork(main: Callable[[], int]) -> int:
         return pid
     code = 1
     try:
-        setup.die_with_parent()
+        die_with_parent()
         code = main()
     except SystemExit as leaving:
         code = leaving.code if isinstance(leaving.code, int) else 1

@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from paceline.supervisor.child import run_tool
 from paceline.utils.log import notice
 
 SOURCE = Path(__file__).with_name("kernels.c")
@@ -43,7 +44,7 @@ def library() -> ctypes.CDLL | None:
             with tempfile.TemporaryDirectory(dir=folder) as temporary:
                 output = Path(temporary) / built.name
                 command = [compiler, *FLAGS, "-o", str(output), str(SOURCE)]
-                subprocess.run(command, check=True, capture_output=True, timeout=COMPILE_TIMEOUT_S)
+                run_tool(command, COMPILE_TIMEOUT_S).check_returncode()
                 output.replace(built)
         return ctypes.CDLL(str(built))
     except (OSError, RuntimeError, subprocess.SubprocessError) as error:

@@ -3,12 +3,10 @@
 import contextlib
 import hashlib
 import logging
-import math
 import os
 import secrets
 import signal
 import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -29,6 +27,7 @@ from paceline.launching.socket_folder import socket_folder
 from paceline.monitor.live.terminal_output import MergedErrors
 from paceline.protocol import messages as m
 from paceline.protocol.status import Status
+from paceline.supervisor.supervisor import Supervisor
 from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
@@ -66,12 +65,9 @@ class Agent:
         self._command = rank_command
         self._is_first = is_first
         self._events = signals.EventQueue[int | m.Message]()
-        self._output = MergedErrors()
         self._order = m.NodeOrder()
         self._status = Status("starting")
-        self._copies: dict[int, Copy] = {}
-        """The running ranks."""
-        self._kill_at_s = math.inf
+        self._ranks = Supervisor[int, Copy](MergedErrors().show)
         self._outcome: m.Abort | m.Shutdown | None = None
 
     def run(self, invited: Invitation, logs: Path | None, meanwhile: Callable[[], object] = lambda: None) -> None:
@@ -94,14 +90,14 @@ class Agent:
                 while not self._is_over:
                     if (event := self._events.get(POLL_S)) is not None:
                         self._handle(event)
-                    self._poll()
+                    for rank, copy, code in self._ranks.poll():
+                        self._record_end(rank, self._failure_of(rank, copy, code) if code else None)
                     if self._is_start_due:
                         self._start(invited, link.hub_host, Path(folder), logs or Path(folder))
                     link.publish(self.state)
                     meanwhile()
             finally:
-                for copy in self._copies.values():
-                    copy.kill()
+                self._ranks.close()
         if (error := self._error()) is not None:
             raise error
 
@@ -109,7 +105,7 @@ class Agent:
     def _is_over(self) -> bool:
         # The first node waits for the others, because it serves them.
         is_leaving = bool(self.state.signal) and not self._is_first
-        return not self._copies and (self._outcome is not None or is_leaving)
+        return not self._ranks.running and (self._outcome is not None or is_leaving)
 
     def _error(self) -> PacelineError | None:
         if isinstance(self._outcome, m.Abort):
@@ -125,7 +121,7 @@ class Agent:
     def _handle(self, event: int | m.Message) -> None:
         match event:
             case int() if self.state.signal:  # The user asks again.
-                self._kill_at_s = -math.inf
+                self._ranks.kill_after(0)
                 self._outcome = self._outcome or m.Abort("StopRequested", "a second signal has ended the program", "")
             case int():
                 self.state = msgspec.structs.replace(self.state, signal=int(event))
@@ -152,23 +148,11 @@ class Agent:
 
     def _stop_ranks(self, number: int) -> None:
         """Signal the ranks once, and kill them if they have not ended after `stop_s`."""
-        if self._copies and self._kill_at_s == math.inf:
-            self._kill_at_s = time.monotonic() + self._job.stop_s
-            for copy in self._copies.values():
-                copy.send_signal(number)
+        if not self._ranks.is_stopping:
+            self._ranks.kill_after(self._job.stop_s)
+            self._ranks.send_signal(number)
 
     # The ranks --------------------------------------------------------------------------------------------------------
-
-    def _poll(self) -> None:
-        for rank, copy in list(self._copies.items()):
-            if time.monotonic() >= self._kill_at_s:
-                copy.send_signal(signal.SIGKILL)
-            code = copy.exit_code()
-            if output := copy.new_output():
-                self._output.show(rank, output)
-            if code is not None:
-                del self._copies[rank]
-                self._record_end(rank, self._failure_of(rank, copy, code) if code else None)
 
     def _record_end(self, rank: int, failure: m.RankFailure | None) -> None:
         state = self.state
@@ -188,11 +172,10 @@ class Agent:
     @property
     def _is_start_due(self) -> bool:
         is_stopped = self._order.signal or self.state.signal or self._outcome is not None
-        return self._order.attempt > self.state.attempt and not (self._copies or is_stopped)
+        return self._order.attempt > self.state.attempt and not (self._ranks.running or is_stopped)
 
     def _start(self, invited: Invitation, hub_host: str, folder: Path, logs: Path) -> None:
         order = self._order
-        self._kill_at_s = math.inf
         self.state = msgspec.structs.replace(self.state, attempt=order.attempt, ended=(), failure=None)
         for local_rank in range(self.state.ranks):
             rank = order.first_rank + local_rank
@@ -202,7 +185,7 @@ class Agent:
             environment = self._environment(local_rank, hub_host)
             try:
                 words = command.resolve(self._command.words_of(local_rank))
-                self._copies[rank] = Copy(words, environment, channel, logs / f"rank-{rank}.log")
+                self._ranks.add(rank, Copy(words, environment, channel, logs / f"rank-{rank}.log"))
             except PacelineError as error:
                 what = f"rank {rank} on {self.state.name}: {error.what}"
                 self._record_end(rank, m.RankFailure(type(error).__name__, what, error.fix))

@@ -1,6 +1,6 @@
 """Start programs, on this host and on others. Every mode uses this package.
 
-1. `processes/` starts, watches and ends child processes.
+1. `processes/` prepares the Python processes that `paceline.supervisor` starts.
 2. `program/` runs the copies of an unmodified command, and `script/` loads a train function.
 3. `cluster/` lets a process find its run, and `relays/` connects processes that cannot reach each other.
 4. `ssh/` starts the machines of `--hosts`, and `project/` sends them the user's files.

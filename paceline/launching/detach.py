@@ -5,7 +5,6 @@ import os
 import platform
 import select
 import signal
-import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paceline.errors import JobError
+from paceline.supervisor.child import Subprocess
 from paceline.utils.posix import fcntl
 
 READY = "PACELINE_READY"
@@ -71,14 +71,12 @@ def start(words: Sequence[str], log_folder: Path, name: str, variables: Mapping[
     with open(descriptor, "ab") as log, open(path, "rb") as output, open(ours, "rb", buffering=0) as pipe:
         with contextlib.suppress(OSError):  # The command inherits the lock, and so holds it until it exits.
             fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        child = subprocess.Popen(
+        child = Subprocess(
             [sys.executable, "-m", "paceline.cli", *words],
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            env={**os.environ, **variables, READY: str(theirs), "PYTHONUNBUFFERED": "1"},
-            pass_fds=[theirs],
-            start_new_session=True,
+            {**os.environ, **variables, READY: str(theirs), "PYTHONUNBUFFERED": "1"},
+            files=[theirs],
+            stdout=descriptor,
+            stderr=descriptor,
         )
         os.close(theirs)
         text = b""
@@ -93,7 +91,8 @@ def start(words: Sequence[str], log_folder: Path, name: str, variables: Mapping[
         sys.stderr.write(output.read().decode(errors="replace"))
     if not text:
         os.unlink(path)
-        raise StartFailed(child.returncode if child.returncode >= 0 else 128 - child.returncode)
+        code = child.wait_forever()  # It has exited already.
+        raise StartFailed(code if code >= 0 else 128 - code)
     return Detached(child.pid, Path(path), os.fsdecode(text[:-1]))
 
 

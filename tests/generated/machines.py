@@ -32,7 +32,7 @@ from paceline import job as jobs
 from paceline.client.interrupts import Interrupts
 from paceline.client.run_files import RunFolder
 from paceline.errors import PacelineError, WrongWay
-from paceline.launching.processes.setup import configure_process, die_with_parent
+from paceline.launching.processes.setup import configure_process
 from paceline.launching.processes.spec import ProcessSpec, follower_log
 from paceline.links import transport
 from paceline.machines.choice import measurement, prediction, real_steps, step_watch, whole_step
@@ -44,6 +44,7 @@ from paceline.split.sharing import audit_schedule
 from paceline.store.checkpoints import failed_checks
 from paceline.store.events.event_log import EventLog
 from paceline.store.run import make_folder
+from paceline.supervisor.lifeline import die_with_parent
 from paceline.train import preparation
 from paceline.train.patches import table
 from paceline.utils import log

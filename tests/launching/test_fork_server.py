@@ -17,6 +17,7 @@ import paceline
 from paceline.errors import ServerLost, WorkerLost
 from paceline.launching.processes.fork_client import ForkServer, ensure_fork_server
 from paceline.run.launcher import children
+from paceline.supervisor.output import Output
 from tests.scripts import trains
 from tests.support.raw_events import read
 
@@ -62,23 +63,22 @@ def test_forked_and_spawned_processes_inherit_the_same_state(tmp_path: Path, mon
 def test_a_library_that_starts_threads_is_left_to_the_workers(tmp_path: Path) -> None:
     """The fork server would not be whole after that: the one without the library takes its place."""
     threaded = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()"
-    output, writer = os.pipe()
     for statement, whole in ((threaded, False), ("import no_such_library", True), ("import wave", True)):
         server = base().with_imports([statement], sys.path)
         ours, theirs = socket.socketpair()
+        output = Output()
         with ours, theirs:
             if not whole:
                 with pytest.raises(ConnectionError):
-                    server.fork(theirs.fileno(), writer)
+                    server.fork(theirs.fileno(), output)
                 assert not server.alive
                 server = base()
-            child = server.fork(theirs.fileno(), writer)
+            child = server.fork(theirs.fileno(), output)
             assert child.poll() is None
         while child.poll() is None:  # The child exits when this closes.
             pass
         child.send_signal(signal.SIGKILL)  # nobody's process id any more
-    os.close(output)
-    os.close(writer)
+        output.close()
 
 
 def test_the_fork_server_outlives_the_thread_that_started_it_and_a_run_ends_with_it(tmp_path: Path) -> None:

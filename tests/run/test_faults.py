@@ -14,9 +14,9 @@ import pytest
 
 import paceline
 from paceline.errors import JobError, PacelineError, ServerLost, TrainError, WorkerLost
-from paceline.launching.processes import supervisor
 from paceline.launching.processes.spec import ProcessSpec
 from paceline.protocol.lifecycle import supervision
+from paceline.run.launcher import launched_process
 from paceline.run.launcher import launcher as local_launcher
 from paceline.run.launcher.threads import launch_threads
 from tests.scripts import ends_early, trains
@@ -129,16 +129,16 @@ def test_a_worker_that_dies_before_it_has_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_failure: str
 ) -> None:
     """As when memory runs out: killed before it was told what to be."""
-    start, killed = supervisor._start, []
+    start, killed = launched_process._start, []
 
-    def start_and_kill(spec: ProcessSpec, *rest: Any) -> supervisor.Child:
+    def start_and_kill(spec: ProcessSpec, *rest: Any) -> launched_process.Child:
         child = start(spec, *rest)
         if (spec.role, spec.index, spec.incarnation) == ("worker", 1, 0):
             child.send_signal(signal.SIGKILL)
             killed.append(child.pid)
         return child
 
-    monkeypatch.setattr(supervisor, "_start", start_and_kill)
+    monkeypatch.setattr(launched_process, "_start", start_and_kill)
     begin = functools.partial(paceline.launch, trains.fit, **settings(tmp_path, on_failure=on_failure, start_s=1000))
     if on_failure == "stop":
         with pytest.raises(TrainError, match=r"worker-1: killed by SIGKILL.*log"):

@@ -9,7 +9,7 @@ import pytest
 
 import paceline
 from paceline.launching.processes.spec import ProcessSpec
-from paceline.run.launcher.launched_process import Supervisor
+from paceline.run.launcher.children import Children
 from tests.scripts import trains
 from tests.support.raw_events import read
 
@@ -29,13 +29,13 @@ def look_around(worker: Any) -> None:
 @pytest.mark.skipif(not os.path.exists("/proc/self/cmdline"), reason="only Linux shows processes as files")
 def test_secrets_are_in_no_file_command_line_or_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     specs: list[ProcessSpec] = []
-    start = Supervisor.start
+    start = Children._start_process
 
-    def note(self: Supervisor, spec: ProcessSpec, *args: Any, **options: Any) -> Any:
+    def note(self: Children, spec: ProcessSpec, *args: Any, **options: Any) -> Any:
         specs.append(spec)
         return start(self, spec, *args, **options)
 
-    monkeypatch.setattr(Supervisor, "start", note)
+    monkeypatch.setattr(Children, "_start_process", note)
     run = paceline.launch(
         look_around, link="tcp", tls="on", workers=2, threads=1, runs=str(tmp_path), args={"seen": str(tmp_path)},
         progress=False,

@@ -21,12 +21,13 @@ import torch
 import torch.distributed as dist
 
 from paceline.config.parallel import Parallel, parse
-from paceline.launching.processes.setup import die_with_parent, warm_up_optimizers
+from paceline.launching.processes.setup import warm_up_optimizers
 from paceline.machines.divided import division
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.mesh import RankMesh
 from paceline.split.sharing import audit_schedule
 from paceline.split.torch_mesh import TorchMesh
+from paceline.supervisor.lifeline import die_with_parent
 
 
 class QueueLinks:

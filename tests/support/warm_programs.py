@@ -10,14 +10,16 @@ from types import SimpleNamespace
 
 def use_warm_programs(patch):
     """Let this process start commands of the form `python SCRIPT ...` or `python -m MODULE ...` in forks."""
-    from paceline.launching.program import copies, standby
+    from paceline.launching.program import channel, standby
+    from paceline.supervisor import child
     from tests.support.warm_python import WarmPython
 
-    def start(words, *, stdout, env, **_):
+    def start(words, *, stdout, env, **options):
+        if channel.FOLDER not in env:  # It is a server, for example.
+            return subprocess.Popen(words, stdout=stdout, env=env, **options)
         return WarmPython([__file__, *words[1:]], output=stdout, env=env)
 
-    names = {"DEVNULL": subprocess.DEVNULL, "TimeoutExpired": subprocess.TimeoutExpired}
-    patch(copies, "subprocess", SimpleNamespace(Popen=start, **names))
+    patch(child, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": start}))
     patch(standby, "script_of", lambda _: None)
 
 

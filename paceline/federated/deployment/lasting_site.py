@@ -8,8 +8,6 @@ import logging
 import math
 import multiprocessing
 import os
-import signal
-import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -26,6 +24,7 @@ from paceline.launching.processes import interpreter
 from paceline.launching.processes.exit_codes import use_exit_codes
 from paceline.launching.script.loading import stop_loading
 from paceline.store import folder_lock
+from paceline.supervisor.child import Subprocess
 from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
@@ -143,14 +142,14 @@ class LastingSite:
         if report.status == "ended":
             self._join_at_s = math.inf
         elif report.status != "lost" and not self._stop.is_set():
-            logger.error("the study's process ended with code %s; retrying in %g s", child.exit_code, self._retry_s)
+            logger.error("the study's process ended with code %s; retrying in %g s", child.poll(), self._retry_s)
             self._crashes_at_import += report.status == "started"
             self._join_at_s, self._retry_s = time.monotonic() + self._retry_s, min(2 * self._retry_s, MAX_RETRY_S)
 
     def _watch(self, child: _Child) -> None:
         """Wait for the child. A script that hangs must not keep the site out of later studies."""
         asked_s, stale_since_s = time.monotonic(), math.inf
-        while child.exit_code is None and not self._stop.wait(0.1):
+        while child.poll() is None and not self._stop.wait(0.1):
             now_s = time.monotonic()
             if now_s - stale_since_s > (SAVING_S if child.report().status == "saving" else STALE_S):
                 logger.warning("the server has started anew, so the earlier study's process is being stopped")
@@ -161,7 +160,7 @@ class LastingSite:
                 asked_s = time.monotonic()
 
 
-class _Child:
+class _Child(Subprocess):
     """A running `study_process`, with the processes that its script starts."""
 
     def __init__(self, assignment: Assignment) -> None:
@@ -169,17 +168,12 @@ class _Child:
         self._report = Report("started")
         with theirs:
             self._pipe.send_bytes(msgspec.json.encode(assignment))  # The key stays off the command line.
-            self._process = subprocess.Popen(
+            super().__init__(
                 interpreter.command(study_process.__name__, str(theirs.fileno())),
-                stdin=subprocess.DEVNULL,
-                env=os.environ | interpreter.path_variables() | interpreter.hash_seed_variables(),
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
+                os.environ | interpreter.path_variables() | interpreter.hash_seed_variables(),
+                files=[theirs.fileno()],
+                signals_group=True,
             )
-
-    @property
-    def exit_code(self) -> int | None:
-        return self._process.poll()
 
     def report(self) -> Report:
         """Return the last report."""
@@ -189,10 +183,6 @@ class _Child:
         return self._report
 
     def close(self) -> None:
-        for number in signal.SIGTERM, signal.SIGKILL:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, number)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(EXIT_S)
+        self.stop(EXIT_S)
         self.report()
         self._pipe.close()

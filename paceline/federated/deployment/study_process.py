@@ -1,10 +1,8 @@
 """The child process in which a lasting site takes part in one study. It reads the site file anew."""
 
-import contextlib
 import logging
 import os
 import sys
-import threading
 from collections.abc import Callable
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
@@ -20,7 +18,8 @@ from paceline.federated.deployment.connection import OtherEnrolment, SessionOver
 from paceline.federated.deployment.joining import SiteDriver, own_device
 from paceline.federated.site import Site, seeds
 from paceline.federated.site.known_folders import KnownFolders
-from paceline.launching.processes.setup import die_with_parent, fast_exit
+from paceline.launching.processes.setup import fast_exit
+from paceline.supervisor.lifeline import die_with_parent, exit_when_closed
 from paceline.utils import signals
 from paceline.utils.torch_private import check_torch
 
@@ -114,18 +113,12 @@ class _RefusingSite(Site):
         raise self._reason.with_traceback(None)
 
 
-def _exit_with_parent(pipe: Pipe) -> None:
-    with contextlib.suppress(EOFError, OSError):
-        pipe.recv_bytes()
-    os._exit(1)
-
-
 def main() -> None:
     die_with_parent()
     pipe = Pipe(int(sys.argv[1]))
     os.set_inheritable(pipe.fileno(), False)
     assignment = msgspec.json.decode(pipe.recv_bytes(), type=Assignment)
-    threading.Thread(target=_exit_with_parent, args=(pipe,), name="paceline-parent", daemon=True).start()
+    exit_when_closed(pipe.fileno())
 
     def report(progress: Report) -> None:
         pipe.send_bytes(msgspec.json.encode(progress))

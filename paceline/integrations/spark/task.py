@@ -6,7 +6,6 @@ The worker is a child process, because Spark reuses this one, and seeds, patches
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from pyspark import AccumulatorParam, TaskContext
 from paceline.errors import DataError, WorkerLost
 from paceline.integrations.spark import columns
 from paceline.launching.processes.interpreter import hash_seed_variables
+from paceline.supervisor.child import PIPE, Subprocess
 
 
 class Outcomes(AccumulatorParam):
@@ -77,14 +77,18 @@ def _run_worker(order: dict[str, Any], file: IO[bytes]) -> Any:
     with tempfile.TemporaryFile() as message, tempfile.TemporaryFile() as report:
         message.write(msgspec.msgpack.encode(order))
         message.flush()
-        with subprocess.Popen(
+        child = Subprocess(
             [sys.executable, "-m", f"{__package__}.worker_process", str(message.fileno()), str(report.fileno())],
-            stdin=subprocess.PIPE,
+            environment,
+            files=[file.fileno(), message.fileno(), report.fileno()],
+            stdin=PIPE,  # The worker exits when this closes.
             stdout=2,
-            pass_fds=[file.fileno(), message.fileno(), report.fileno()],
-            env=environment,
-        ) as child:
-            code = child.wait()  # The run's timeouts apply: the driver cancels this task when the run fails.
+            has_own_session=False,
+        )
+        try:
+            code = child.wait_forever()  # The run's timeouts apply: the driver cancels this task when the run fails.
+        finally:
+            child.close_input()
         report.seek(0)
         if not (text := report.read()):
             raise WorkerLost(f"worker {order['rank']} exited with code {code}", "see the executor's stderr")

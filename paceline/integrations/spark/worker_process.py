@@ -7,7 +7,6 @@ import json
 import mmap
 import os
 import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +20,7 @@ from paceline.integrations.spark.partition import Partition
 from paceline.run.launcher.follower_processes import FOLLOWER, FollowerProcesses, follow_parent
 from paceline.run.launcher.joined_ranks import lead
 from paceline.run.launcher.script_restart import wait_for_slot
+from paceline.supervisor.lifeline import exit_when_closed
 
 JOIN_S = 30.0
 """How long a worker retries the join handshake."""
@@ -47,16 +47,11 @@ def work(invitation: str, function: bytes, rank: int, spilled: dict[str, Any], o
     return None
 
 
-def _exit_with_task() -> None:
-    os.read(0, 1)  # The task holds the pipe open for as long as it lives.
-    os._exit(1)
-
-
 if __name__ == "__main__":
     report, order_file = int(sys.argv.pop()), int(sys.argv.pop())
     order = msgspec.msgpack.decode(mmap.mmap(order_file, 0, access=mmap.ACCESS_READ))
     if FOLLOWER in os.environ:  # It ends with its leader, which reports for it.
         work(**order, order_file=order_file)
     else:
-        threading.Thread(target=_exit_with_task, daemon=True).start()
+        exit_when_closed()  # The task holds standard input open for as long as it lives.
         os.write(report, json.dumps(work(**order, order_file=order_file)).encode())

@@ -16,6 +16,7 @@ from paceline.costs.units import Bytes
 from paceline.launching.doctor.findings import Finding
 from paceline.launching.processes.interpreter import command, environment
 from paceline.links.transport.interfaces import own_addresses
+from paceline.supervisor.child import run_tool
 
 MIN_FREE_BYTES = 10**9
 """Less memory or disk than this is a warning."""
@@ -43,9 +44,7 @@ def _versions() -> Finding:
 def _devices(timeout_s: float) -> Finding:
     """Ask another process, because a broken driver can crash or hang it."""
     try:
-        done = subprocess.run(
-            command(__name__), env=environment(1), capture_output=True, timeout=timeout_s, check=False
-        )
+        done = run_tool(command(__name__), timeout_s, environment(1))
     except subprocess.TimeoutExpired:
         fix = "try again, because the first import is slow; if that does not help, check the GPU's driver"
         return Finding("devices", "warning", f"PyTorch did not start within {timeout_s:g} s", fix)

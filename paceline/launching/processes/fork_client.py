@@ -6,7 +6,6 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -15,6 +14,8 @@ from typing import Any
 
 from paceline.launching.processes import control_socket
 from paceline.launching.processes.interpreter import command, environment
+from paceline.supervisor.child import DEVNULL, Child, Subprocess
+from paceline.supervisor.output import Output
 from paceline.utils.posix import resource
 
 REPLY_TIMEOUT_S = 120.0
@@ -42,12 +43,13 @@ class ForkServer:
             self._ready = bool(answer.poll(100))
             meanwhile()
 
-    def fork(self, control: int, output: int) -> ForkedProcess:
+    def fork(self, control: int, output: Output) -> ForkedProcess:
         """Fork a child with this control socket and output pipe. Raises OSError if the server cannot."""
-        pid = self.request("fork", files=(control, output))
+        pid = self.request("fork", files=(control, output.writer))
         if pid is None:
             raise BlockingIOError("no process can be forked now")
-        return ForkedProcess(self, pid)
+        os.close(output.writer)
+        return ForkedProcess(self, pid, output)
 
     def with_imports(self, statements: Sequence[str], path: Sequence[str]) -> ForkServer:
         """Return a fork server that has also run these imports with this `sys.path`. The last one is cached."""
@@ -88,11 +90,12 @@ class ForkServer:
     __del__ = close
 
 
-class ForkedProcess:
-    """A child of the fork server, with the interface of `subprocess.Popen`."""
+class ForkedProcess(Child):
+    """A child of the fork server, which polls and signals it on request."""
 
-    def __init__(self, server: ForkServer, pid: int) -> None:
+    def __init__(self, server: ForkServer, pid: int, output: Output | None = None) -> None:
         self.pid = pid
+        self.output = output
         self._server = server
         self._code: int | None = None
 
@@ -131,16 +134,14 @@ def _start() -> ForkServer:
 
     def keep() -> None:
         with theirs:
-            process = subprocess.Popen(
+            process = Subprocess(
                 command("paceline.run.session.fork_server", str(theirs.fileno())),
-                env=environment(threads=1),
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
+                environment(threads=1),
+                files=[theirs.fileno()],
+                stdout=DEVNULL,
+                stderr=DEVNULL,
             )
-        process.wait()
+        process.wait_forever()
 
     # The parent-death signal fires when the starting thread exits, so that thread must stay alive.
     threading.Thread(target=keep, name="paceline-fork-server", daemon=True).start()

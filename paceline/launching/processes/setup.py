@@ -1,9 +1,7 @@
 """Process-wide settings: thread counts and exit."""
 
 import atexit
-import ctypes
 import os
-import signal
 import sys
 from typing import NoReturn
 
@@ -63,13 +61,6 @@ def warm_up_optimizers() -> None:
     parameter = torch.nn.Parameter(torch.zeros(1, device="cpu"))
     parameter.grad = torch.zeros(1, device="cpu")
     torch.optim.SGD([parameter], lr=0.0).step()
-
-
-def die_with_parent() -> None:
-    """On Linux the kernel also ends this process when its launcher dies, even while it is stopped."""
-    if sys.platform == "linux":
-        pr_set_pdeathsig = 1
-        ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
 def fast_exit(code: int) -> NoReturn:

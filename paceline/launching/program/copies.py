@@ -5,7 +5,6 @@ import logging
 import os
 import secrets
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -24,55 +23,55 @@ from paceline.launching.program.files.supervised import ProgramFiles
 from paceline.launching.program.output import ProgramOutput, secret_values
 from paceline.links.emulation import namespaces
 from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, SignalAll
+from paceline.supervisor.child import Subprocess
+from paceline.supervisor.descendants import descendants_of, is_running, signal_all
+from paceline.supervisor.supervisor import Supervisor
 from paceline.utils import advice
 
 logger = logging.getLogger(__name__)
 
 SITE = Path(__file__).absolute().with_name("site")
 GPUS = host_gpus.VISIBLE
-KILL_S = 10.0
 
 
-class Copy:
+class Copy(Subprocess):
     """One execution of the command, in a process group of its own. Its output is also appended to the file `log`."""
 
     def __init__(self, words: Sequence[str], environment: dict[str, str], link: Channel, log: Path) -> None:
-        self.channel, self.log = link, log
-        self._trainer: psutil.Process | None = None
-        self._output = ProgramOutput(log, secret_values(link.assignment.job.get("env", ()), environment))
+        self.channel = link
+        self.log = log
+        output = ProgramOutput(log, secret_values(link.assignment.job.get("env", ()), environment))
         try:
-            self._process = subprocess.Popen(
-                words,
-                stdin=subprocess.DEVNULL,
-                stdout=self._output.writer,
-                stderr=self._output.writer,
-                env=environment | {channel.FOLDER: str(link.folder)},
-                start_new_session=True,
-            )
+            super().__init__(words, environment | {channel.FOLDER: str(link.folder)}, output=output, signals_group=True)
         except OSError as error:
             raise ScriptError(f"cannot start {words[0]}: {error}", "check that it runs without paceline") from None
-        finally:
-            os.close(self._output.writer)
 
-    def new_output(self) -> bytes:
-        return self._output.take()
+    def send_signal(self, number: int) -> None:
+        """Signal the command's process group. What a command that has ended has left in the background stays."""
+        if self._process.returncode is None:
+            # torchrun's children have their own process groups. After their parent's death, they could not be found.
+            others = descendants_of(self.pid) if number == signal.SIGKILL else []
+            super().send_signal(number)
+            signal_all(others, number)
 
-    def exit_code(self) -> int | None:
-        """Return the exit code of the command itself, or the negative number of the signal that has ended it."""
-        return self._process.poll()
+
+class JoiningCopy(Copy):
+    """A copy that joins its run from a training process. That is the command itself, or one of its descendants."""
+
+    _trainer: psutil.Process | None = None
 
     def poll(self) -> int | None:
         """Return the exit code once the training process has ended too. It is negative if that process was killed."""
         if self.channel.refusal is not None:
             self.send_signal(signal.SIGKILL)
-        code = self._process.poll()
+        code = super().poll()
         if self._running_trainer() is not None or code is None:
             return None
         if error := self.channel.refusal or self.channel.error:
             return error.exit_code
         if self.channel.trainer is None or self.channel.has_reported_end:
             return 128 - code if code < 0 else code
-        return -signal.SIGKILL if code and self.channel.trainer != self._process.pid else code
+        return -signal.SIGKILL if code and self.channel.trainer != self.pid else code
 
     @property
     def has_ended_unexplained(self) -> bool:
@@ -82,30 +81,17 @@ class Copy:
 
     def send_signal(self, number: int) -> None:
         """Signal the training process alone if there is one, because its parent would kill it before it has saved."""
-        targets = [] if (trainer := self._running_trainer()) is None else [trainer]
-        is_for_all = (not targets or number == signal.SIGKILL) and self._process.returncode is None
-        if is_for_all and number == signal.SIGKILL:
-            with contextlib.suppress(psutil.Error):  # torchrun's children have their own process groups.
-                targets += psutil.Process(self._process.pid).children(recursive=True)
-        if is_for_all:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, number)
-        for each in targets:
-            with contextlib.suppress(psutil.Error):
-                each.send_signal(number)
-
-    def kill(self) -> None:
-        self.send_signal(signal.SIGKILL)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(KILL_S)
+        trainer = self._running_trainer()
+        if trainer is None or number == signal.SIGKILL:
+            super().send_signal(number)
+        if trainer is not None:
+            signal_all([trainer], number)
 
     def _running_trainer(self) -> psutil.Process | None:
-        with contextlib.suppress(psutil.Error):
-            if self._trainer is None and (pid := self.channel.trainer) is not None:
+        if self._trainer is None and (pid := self.channel.trainer) is not None:
+            with contextlib.suppress(psutil.Error):
                 self._trainer = psutil.Process(pid)
-            if self._trainer and self._trainer.is_running() and self._trainer.status() != psutil.STATUS_ZOMBIE:
-                return self._trainer
-        return None
+        return self._trainer if self._trainer is not None and is_running(self._trainer) else None
 
 
 class Copies:
@@ -137,10 +123,10 @@ class Copies:
     ) -> None:
         self.error: PacelineError | None = None
         self._assignment, self._count, self._job = assignment, count, jobs.job(**assignment.job)
-        self._folder, self._logs, self._show, self._host_of = folder, logs, show, host_of
+        self._folder, self._logs, self._host_of = folder, logs, host_of
         self._decisions = JoinedDevices(count)
-        self._running: dict[int, Copy] = {}
-        self._on_standby: dict[int, Copy] = {}
+        self._supervisor = Supervisor[int, JoiningCopy](show)
+        self._on_standby: dict[int, JoiningCopy] = {}
         self._unstarted = list(range(1, count))
         self._signal = 0
         self._script = standby.script_of(command.resolve(self._job.command))
@@ -153,24 +139,21 @@ class Copies:
 
     @property
     def is_running(self) -> bool:
-        return bool(self._running)
+        return bool(self._supervisor.running)
 
     @property
     def have_all_joined(self) -> bool:
         """Whether every running copy has a training process, which hears of the run's end by itself."""
-        return all(each.channel.trainer for each in self._running.values())
+        return all(each.channel.trainer for each in self._supervisor.running.values())
 
     def poll(self, may_start: bool = True) -> None:
         """Show new output, and handle exits. Copies are started or replaced only if they `may_start`."""
-        for index, copy in list(self._running.items()):
-            code = copy.poll()
-            advice.has_worker = advice.has_worker and not copy.channel.is_unmodified
-            if output := copy.new_output():
-                self._show(index, output)
-            if code is not None:
-                self._show(index, b"")
-                self._on_exit(index, code, may_start)
-        if self._unstarted and may_start and self._running and not self._signal:
+        copies = list(self._supervisor.running.values())
+        exits = self._supervisor.poll()
+        advice.has_worker = advice.has_worker and not any(each.channel.is_unmodified for each in copies)
+        for index, copy, code in exits:
+            self._on_exit(index, copy, code, may_start)
+        if self._unstarted and may_start and self.is_running and not self._signal:
             self._start_others()
         self._carry_out(self._decisions.tick(time.monotonic()))
 
@@ -179,14 +162,13 @@ class Copies:
         self._carry_out(self._decisions.on_signal(number))
 
     def close(self) -> None:
-        for copies in (self._running, self._on_standby):
-            while copies:
-                copies.popitem()[1].kill()
+        self._supervisor.close()
+        while self._on_standby:
+            self._on_standby.popitem()[1].kill()
         if self._files is not None:
             self._files.close()
 
-    def _on_exit(self, index: int, code: int, may_start: bool) -> None:
-        copy = self._running.pop(index)
+    def _on_exit(self, index: int, copy: JoiningCopy, code: int, may_start: bool) -> None:
         if code and self._assignment.is_local and copy.channel.is_dispensable and not self._signal:
             logger.warning("copy %d of the program has failed after training; see %s", index, copy.log)
             self._carry_out(self._decisions.on_exit(index, 0, time.monotonic()))
@@ -234,9 +216,9 @@ class Copies:
         return error
 
     def _carry_out(self, commands: Sequence[Restart | SignalAll]) -> None:
-        for number in (each.number for each in commands if isinstance(each, SignalAll)):
-            for copy in self._running.values():
-                copy.send_signal(number)
+        for each in commands:
+            if isinstance(each, SignalAll):
+                self._supervisor.send_signal(each.number)
 
     def _start_others(self) -> None:
         """Start the further copies if the first has reached paceline, and until then keep them on standby."""
@@ -260,7 +242,7 @@ class Copies:
         self._on_standby.pop(index, None)
         if waiting is not None:
             standby.release(link.folder)
-        self._running[index] = waiting or self._spawn(link)
+        self._supervisor.add(index, waiting or self._spawn(link))
 
     def _open_channel(self, index: int) -> Channel:
         assignment = msgspec.structs.replace(self._assignment, index=index)
@@ -271,12 +253,12 @@ class Copies:
             self.first = link
         return link
 
-    def _spawn(self, link: Channel) -> Copy:
+    def _spawn(self, link: Channel) -> JoiningCopy:
         index = link.assignment.index
         words = command.resolve(self._job.command)
         log = self._logs / f"program-{index}.log"
         with namespaces.inside(host) if (host := self._host_of(index)) else contextlib.nullcontext():
-            return Copy(words, self._environment(link.assignment), link, log)
+            return JoiningCopy(words, self._environment(link.assignment), link, log)
 
     def _environment(self, assignment: Assignment) -> dict[str, str]:
         job = self._job

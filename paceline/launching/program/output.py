@@ -1,6 +1,5 @@
 """Carry a copy's output to its supervisor and its log, so that a full disk cannot make the program's `print` fail."""
 
-import contextlib
 import os
 import select
 import threading
@@ -9,8 +8,8 @@ from pathlib import Path
 
 from paceline.launching.project.variables import is_secret
 from paceline.store.events.best_effort_file import best_effort
+from paceline.supervisor.output import Output
 
-READ_BYTES = 1 << 20
 HIDDEN = b"***"
 
 MIN_HIDDEN_BYTES = 6
@@ -23,23 +22,18 @@ def secret_values(named: Collection[str], environment: Mapping[str, str]) -> lis
     return sorted((value for value in values if len(value) >= MIN_HIDDEN_BYTES), key=len, reverse=True)
 
 
-class ProgramOutput:
+class ProgramOutput(Output):
     """A pipe that a thread empties until all of its writers have closed it.
 
     Args:
         secrets: These are replaced, even if the program prints them itself.
-
-    Attributes:
-        writer: The descriptor for the program. The caller closes it once the program has started.
     """
 
     def __init__(self, log: Path, secrets: Collection[bytes] = ()) -> None:
+        super().__init__()
         self._log = log
         self._secrets = secrets
-        self._reader, self.writer = os.pipe()
-        os.set_blocking(self._reader, False)
         self._lock = threading.Lock()
-        self._has_ended = False
         self._held = b""
         """The end of the output, while it may be the beginning of a secret."""
         self._untaken = bytearray()
@@ -55,31 +49,30 @@ class ProgramOutput:
             self._untaken.clear()
         return data
 
+    def close(self) -> None:
+        """Leave the pipe to the thread, because what the program has left in the background may still print."""
+
     def _carry(self) -> None:
         poller = select.poll()
-        poller.register(self._reader, select.POLLIN)
-        while not self._has_ended:
+        poller.register(self.reader, select.POLLIN)
+        while not self.has_ended:
             poller.poll(1000)
             with self._lock:
                 self._read()
-        os.close(self._reader)
+        os.close(self.reader)
 
     def _read(self) -> None:
-        if self._has_ended:
+        if self.has_ended:
             return
-        with contextlib.suppress(BlockingIOError):
-            data = os.read(self._reader, READ_BYTES)
-            self._has_ended = not data
-            data = self._without_secrets(self._held + data)
-            if data:
-                self._untaken += data
-                self._write_log(data)
+        if data := self._without_secrets(self._held + super().take()):
+            self._untaken += data
+            self._write_log(data)
 
     def _without_secrets(self, data: bytes) -> bytes:
         for secret in self._secrets:
             data = data.replace(secret, HIDDEN)
         beginnings = (secret[:length] for secret in self._secrets for length in range(1, len(secret)))
-        self._held = b"" if self._has_ended else max(filter(data.endswith, beginnings), key=len, default=b"")
+        self._held = b"" if self.has_ended else max(filter(data.endswith, beginnings), key=len, default=b"")
         return data.removesuffix(self._held)
 
     def _write_log(self, data: bytes) -> None:

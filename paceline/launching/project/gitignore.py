@@ -12,6 +12,7 @@ from pathlib import Path
 from pathspec import GitIgnoreSpec
 
 from paceline.errors import JobError
+from paceline.supervisor.child import run_tool
 
 GIT_S = 60.0
 
@@ -75,8 +76,7 @@ def _git(folder: Path, *words: str, given: bytes = b"") -> subprocess.CompletedP
     environment = {name: value for name, value in os.environ.items() if name not in ("GIT_DIR", "GIT_WORK_TREE")}
     environment["LC_ALL"] = "C"
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        command = ["git", "-C", str(folder), *words]
-        return subprocess.run(command, input=given, capture_output=True, env=environment, timeout=GIT_S, check=False)
+        return run_tool(["git", "-C", str(folder), *words], GIT_S, environment, given)
     return None
 
 

@@ -109,7 +109,7 @@ class Agent:
         if self._signals.get() is not None:
             self._on_sigterm()
         if self._join is not None:
-            self._keep(self._join.poll())
+            self._keep(self._join.follow())
         with contextlib.suppress(BlockingIOError, ConnectionError):
             self._on_visit(self._visits.accept()[0])
         if self._successors:
@@ -118,7 +118,7 @@ class Agent:
     def _on_sigterm(self) -> None:
         """Let the join leave in order, as when the machine shuts down. It needs the tunnel for its checkpoint."""
         if self._join is not None and self._join.exit_code is None:
-            self._join.terminate()
+            self._join.send_signal(signal.SIGTERM)
         else:
             self._is_ending = True
 

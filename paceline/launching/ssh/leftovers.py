@@ -5,15 +5,17 @@ can: each `paceline run` there holds a lock while it lives, and a new one names 
 """
 
 import contextlib
+import signal
 import socket
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
 from paceline.launching.project.host_environ import FIRST_MACHINE
+from paceline.supervisor.descendants import is_running, signal_all
 
 END_S = 20.0
 """How long the agents of crashed runs may take to end."""
@@ -110,18 +112,8 @@ def processes_of(agent: Path) -> set[psutil.Process]:
 
 
 def kill(processes: Collection[psutil.Process]) -> None:
-    """Kill the processes, and wait for them. psutil does not mistake a new process with the same id for one of them."""
-    for process in processes:
-        with contextlib.suppress(psutil.Error):
-            process.kill()
+    """Kill the processes, and wait for them."""
+    signal_all(processes, signal.SIGKILL)
     deadline_s = time.monotonic() + KILL_S
-    while _any_running(processes) and time.monotonic() < deadline_s:
+    while any(map(is_running, processes)) and time.monotonic() < deadline_s:
         time.sleep(POLL_S)
-
-
-def _any_running(processes: Iterable[psutil.Process]) -> bool:
-    for process in processes:
-        with contextlib.suppress(psutil.Error):
-            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                return True
-    return False

@@ -5,7 +5,6 @@ import os
 import selectors
 import shutil
 import socket
-import subprocess
 import tempfile
 import threading
 import time
@@ -18,6 +17,7 @@ from paceline.errors import JobError, PacelineError, by_name
 from paceline.launching.project.rules import printable
 from paceline.launching.ssh import failures
 from paceline.launching.ssh.messages import REPORT, Failed, Found, NotFound, Ready, Report
+from paceline.supervisor.child import Subprocess
 
 OPTIONS = {
     "ConnectTimeout": "20",
@@ -73,13 +73,13 @@ class Login:
         self.sock, theirs = socket.socketpair()
         with theirs:
             # A jump host's ssh does not get our options. Without a terminal or a dialog, it cannot prompt either.
-            self._process = subprocess.Popen(
+            self._process = Subprocess(
                 [*(IGNORING_SIGNALS if may_prompt else ()), *ssh_command(host, may_prompt)],
+                os.environ if may_prompt else os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
                 stdin=theirs.fileno(),
                 stdout=theirs.fileno(),
-                stderr=self._errors,
-                env=os.environ if may_prompt else os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
-                start_new_session=not may_prompt,
+                stderr=self._errors.fileno(),
+                has_own_session=not may_prompt,
             )
 
     def wait_until_ready(self, script: str, named_python: str, is_cancelled: threading.Event) -> Ready:
@@ -112,17 +112,12 @@ class Login:
 
     def error(self) -> PacelineError:
         """Explain why the session has ended or fallen silent."""
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(EXIT_S)
-        return failures.login_error(self._host, self._process.returncode, self.printed)
+        return failures.login_error(self._host, self._process.wait(EXIT_S), self.printed)
 
     def close(self) -> None:
         """End ssh. SIGTERM comes first, so that it restores the terminal and ends its proxy command."""
         self.sock.close()
-        for end in (self._process.terminate, self._process.kill):
-            end()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self._process.wait(EXIT_S)
+        self._process.stop(EXIT_S)
         self._errors.close()
 
     def _reports(self, is_cancelled: threading.Event) -> Iterator[Report]:

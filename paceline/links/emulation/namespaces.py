@@ -9,12 +9,12 @@ import ctypes
 import itertools
 import os
 import shutil
-import subprocess
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from paceline.links.emulation import latency_switch
+from paceline.supervisor.child import run_tool
 
 CLONE_NEWNET = 0x40000000
 NAMESPACES = Path("/run/netns")
@@ -167,6 +167,6 @@ def _remove_stale() -> None:
 
 
 def _run(command: str) -> None:
-    done = subprocess.run(command.split(), capture_output=True, text=True, timeout=30, check=False)
+    done = run_tool(command.split(), timeout_s=30)
     if done.returncode:
-        raise OSError(f"`{command}`: {done.stderr.strip() or done.returncode}")
+        raise OSError(f"`{command}`: {os.fsdecode(done.stderr).strip() or done.returncode}")

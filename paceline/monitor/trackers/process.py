@@ -3,13 +3,12 @@
 import contextlib
 import importlib.util
 import os
-import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 from paceline.errors import Interrupted, Suspended
+from paceline.supervisor.child import PIPE, Subprocess
 from paceline.utils.log import notice
 
 FINISH_S = 60.0
@@ -40,7 +39,7 @@ def log_file(folder: Path, name: str) -> Path:
     return folder / "trackers" / f"{name}.log"
 
 
-def _start(name: str, settings_file: Path) -> subprocess.Popen[bytes] | None:
+def _start(name: str, settings_file: Path) -> Subprocess | None:
     if name not in sys.modules and importlib.util.find_spec(name) is None:
         notice(f"{name} is not installed, so training runs without it; pip install '.[{name}]' in paceline's clone")
         return None
@@ -49,28 +48,28 @@ def _start(name: str, settings_file: Path) -> subprocess.Popen[bytes] | None:
     try:
         log.parent.mkdir(exist_ok=True)
         with log.open("ab") as output:
-            return subprocess.Popen(
+            # In its own session, Ctrl-C cannot end it before the last metrics are sent.
+            return Subprocess(
                 [sys.executable, "-u", "-P", "-m", f"{__package__}.forwarder", name, settings_file],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                env=QUIET | dict(os.environ) | {"PYTHONPATH": search_path},
-                start_new_session=True,  # Ctrl-C must not end it before the last metrics are sent.
+                QUIET | dict(os.environ) | {"PYTHONPATH": search_path},
+                stdin=PIPE,
+                stdout=output.fileno(),
+                signals_group=True,
             )
     except OSError as error:
         notice(f"{name} could not be started, so training runs without it: {error}")
         return None
 
 
-def _finish(child: subprocess.Popen[bytes], status: str) -> str:
+def _finish(child: Subprocess, status: str) -> str:
     """Tell the forwarder how the run ended, and wait for it. Return its problem, if any."""
     wait_s = INTERRUPTED_FINISH_S if status == "interrupted" else FINISH_S
     try:
-        child.communicate(f"{status}\n".encode(), wait_s)
-    except subprocess.TimeoutExpired:
-        return f"did not finish within {wait_s:g} s"
+        child.close_input(f"{status}\n".encode())
+        code = child.wait(wait_s)
     finally:
         if child.poll() is None:
-            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                os.killpg(child.pid, signal.SIGKILL)
-                child.wait(INTERRUPTED_FINISH_S)
-    return f"ended with exit code {child.returncode}" if child.returncode else ""
+            child.kill()
+    if code is None:
+        return f"did not finish within {wait_s:g} s"
+    return f"ended with exit code {code}" if code else ""

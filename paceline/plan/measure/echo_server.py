@@ -1,6 +1,6 @@
 """The server side of a link measurement, for exactly one authenticated peer.
 
-Run as a module with an ADDRESS argument, it reads a hex token from stdin and prints its listening address. It exits
+Run as a module, it takes the descriptor of a listening socket as its argument, and reads the token from stdin. It exits
 when the peer finishes or stdin closes, so it cannot outlive its parent.
 """
 
@@ -15,13 +15,15 @@ import time
 from collections.abc import Callable
 
 from paceline.errors import AddressError, AuthError, FrameError, PacelineError, TimedOut
-from paceline.links.transport import EventLoop, bind
+from paceline.links.transport import EventLoop
+from paceline.supervisor.lifeline import exit_when_closed
 
 HEAD = struct.Struct("!cIQ")
 """Request header: operation, count, payload size."""
 PING, SINK, END = b"P", b"S", b"E"
 """Echo `count` single bytes; receive `count` payloads and acknowledge them; finish."""
 
+TOKEN_BYTES = 32
 MAX_BYTES = 16_000_000
 MAX_COUNT = 1_000_000
 IDLE_TIMEOUT_S = 30.0
@@ -121,18 +123,10 @@ def _shut(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def _exit_on_stdin_eof() -> None:
-    while os.read(0, 1):
-        pass
-    os._exit(1)
-
-
-def main(address: str) -> int:
-    token = bytes.fromhex(sys.stdin.buffer.readline().decode())
-    threading.Thread(target=_exit_on_stdin_eof, daemon=True, name="lifeline").start()
+def main(listener: socket.socket) -> int:
+    token = os.read(0, TOKEN_BYTES)
+    exit_when_closed()
     try:
-        listener, actual = bind(address)
-        print(actual, flush=True)
         answer(await_peer(listener, token, OWN_LIMIT_S, lambda _error: None), OWN_LIMIT_S)
     except PacelineError as error:
         logging.getLogger("paceline.plan.measure").error("%s", error)
@@ -141,6 +135,4 @@ def main(address: str) -> int:
 
 
 if __name__ == "__main__":
-    code = main(sys.argv[1])
-    sys.stdout.flush()
-    os._exit(code)  # a thread is still blocked on stdin
+    sys.exit(main(socket.socket(fileno=int(sys.argv[1]))))

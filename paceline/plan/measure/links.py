@@ -3,22 +3,21 @@
 import contextlib
 import os
 import secrets
-import selectors
 import socket
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from typing import IO, Literal
+from typing import Literal
 
 from paceline.costs.hardware import Link
 from paceline.errors import AddressError, TimedOut
 from paceline.launching.processes.interpreter import path_variables
-from paceline.links.transport import connect
-from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, recv_exact
+from paceline.links.transport import bind, connect
+from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, TOKEN_BYTES, recv_exact
 from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
 from paceline.plan.measure.timing import Sample, repeat, spread, summarise
+from paceline.supervisor.child import Subprocess
 
 START_S = 15.0
 CONNECT_S = 5.0
@@ -129,51 +128,17 @@ def _payload(client: EchoClient, size: int, round_trip_s: float, budget_s: float
 @contextlib.contextmanager
 def _local_echo_server(address: str) -> Iterator[socket.socket]:
     """Start an echo server, yield a connection to it, and stop it on exit."""
-    token = secrets.token_bytes(32)
-    child = subprocess.Popen(
-        [sys.executable, "-m", "paceline.plan.measure.echo_server", address],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        env=child_environment(),
-        start_new_session=True,
-    )
-    assert child.stdin is not None
-    assert child.stdout is not None
+    token = secrets.token_bytes(TOKEN_BYTES)
+    listener, address = bind(address)
+    lifeline, theirs = socket.socketpair()
+    with listener, theirs:
+        lifeline.sendall(token)
+        words = [sys.executable, "-m", "paceline.plan.measure.echo_server", str(listener.fileno())]
+        child = Subprocess(words, os.environ | path_variables(), files=[listener.fileno()], stdin=theirs.fileno())
     try:
-        with contextlib.suppress(BrokenPipeError):  # `_line` reports an early exit
-            child.stdin.write(token.hex().encode() + b"\n")
-            child.stdin.flush()
-        with connect(_line(child.stdout), token, CONNECT_S) as sock:
+        with connect(address, token, START_S) as sock:  # The handshake waits until the server has started.
             yield sock
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.wait(STOP_S)
     finally:
-        with contextlib.suppress(BrokenPipeError):
-            child.stdin.close()  # tells the child to exit
-        try:
-            child.wait(STOP_S)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
-        child.stdout.close()
-
-
-def child_environment() -> dict[str, str]:
-    """Return an environment in which a subprocess imports this same paceline."""
-    return os.environ | path_variables()
-
-
-def _line(pipe: IO[bytes]) -> str:
-    """Read the server's listening address."""
-    until_s = time.monotonic() + START_S
-    data = b""
-    with selectors.DefaultSelector() as selector:
-        selector.register(pipe, selectors.EVENT_READ)
-        while not data.endswith(b"\n"):
-            if not selector.select(max(0.0, until_s - time.monotonic())):
-                raise TimedOut(f"the echo server did not listen within {START_S:g} s", "is the host overloaded?")
-            chunk = os.read(pipe.fileno(), 4096)
-            if not chunk:
-                raise AddressError("the echo server ended before it listened", "its error is above")
-            data += chunk
-    return data.decode().strip()
+        lifeline.close()  # This tells the server to exit.
+        child.wait(STOP_S)
+        child.kill()

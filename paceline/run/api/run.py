@@ -9,7 +9,6 @@ import logging
 import os
 import secrets
 import signal
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -32,6 +31,7 @@ from paceline.launching.project.versions import report_version_differences
 from paceline.launching.script.loading import Script
 from paceline.launching.socket_folder import socket_folder
 from paceline.monitor.live.terminal_output import MergedErrors
+from paceline.supervisor.lifeline import exit_when_closed
 from paceline.utils import signals
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ def join_if_command(
     host_number = int(os.environ.pop(OVER_SSH, "") or 0)
     is_over_ssh = host_number > 0
     if is_over_ssh:
-        threading.Thread(target=_end_with_input, name="paceline-lifeline", daemon=True).start()
+        exit_when_closed()  # The ssh agent holds the other end of standard input. The program's copies then end too.
     where = words[0] if words and not is_over_ssh and invitation.is_run_location(words[0]) else ""
     own = words[1:] if where else words
     first = "".join(own[:1])
@@ -161,12 +161,6 @@ def join_if_command(
     else:
         join_check(assignment, supervise)
     return True
-
-
-def _end_with_input() -> None:
-    """Die with the ssh agent, which holds the other end of standard input. The program's copies then end too."""
-    os.read(0, 1)
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _join_ddp(

@@ -2,6 +2,7 @@
 
 import math
 import secrets
+import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -18,23 +19,42 @@ from paceline.launching.processes.spec import ProcessSpec, needs_torch_at_start
 from paceline.launching.script.static_analysis import leading_imports
 from paceline.links import transport
 from paceline.monitor.live.progress import Progress
-from paceline.protocol.lifecycle.supervision import CloseListeners, Command, EndAll, Kill, Replace, Supervision, Tell
+from paceline.protocol.lifecycle.supervision import (
+    CloseListeners,
+    Command,
+    EndAll,
+    Kill,
+    Replace,
+    Report,
+    Supervision,
+    Tell,
+)
 from paceline.protocol.membership.leases import Member
-from paceline.run.launcher.launched_process import Process, Supervisor
+from paceline.run.launcher.launched_process import LaunchedProcess
 from paceline.store.checkpoints import failed_checks
 from paceline.store.events.event_log import EventLog
 from paceline.store.events.restarts import has_restarted, memory_restarts
+from paceline.supervisor.child import Child
+from paceline.supervisor.supervisor import Supervisor
+from paceline.utils.log import PREFIX
 
 POLL_S = 0.1
+STOP_S = 3.0
 
 
 class Children:
     """The servers and the launched workers of a run. Call `wait_for_fork_servers`, `start`, and then `poll`.
 
+    None outlives the launcher. A leader stands for its whole worker: followers appear only in `alive`, and their output
+    goes only to their logs.
+
     Args:
         common: The part of the spec that all processes share. Its `leader` is the folder for the ranks' sockets.
         listeners: One socket for each server.
         host_of: Returns the emulated host of a role and an index.
+
+    Attributes:
+        ended: The servers and leaders that have exited since the last `start`.
     """
 
     def __init__(
@@ -47,12 +67,17 @@ class Children:
         progress: Progress,
         log: EventLog,
     ) -> None:
-        self.processes = Supervisor(progress.print_lines)
+        self.ended: list[LaunchedProcess] = []
+        self._supervisor = Supervisor[LaunchedProcess, Child](self._show)
         self._job, self._common, self._listeners, self._host_of = job, common, listeners, host_of
         self._supervision, self._progress, self._log = supervision, progress, log
         self._fork_servers: dict[str, list[ForkServer]] = {"worker": [], "server": []}
         """Each role's fork servers, best first."""
-        self._probes: dict[Process, transport.WorkProbe] = {}
+        self._probes: dict[LaunchedProcess, transport.WorkProbe] = {}
+
+    @property
+    def alive(self) -> list[LaunchedProcess]:
+        return list(self._supervisor.running)
 
     def wait_for_fork_servers(self, meanwhile: Callable[[], None]) -> None:
         """Workers prefer a fork server that has imported the script's libraries. `meanwhile` may raise."""
@@ -71,7 +96,7 @@ class Children:
 
     def start(self, checkpoint: str) -> None:
         """Start all processes, from this checkpoint folder if there is one."""
-        self.processes.ended.clear()
+        self.ended.clear()
         is_colocated = self._job.servers.placement == "colocated"
         for index, listener in enumerate(self._listeners):
             self._spawn("worker" if is_colocated else "server", index, 0, checkpoint, listener)
@@ -83,8 +108,8 @@ class Children:
 
     def poll(self, handle_signals: Callable[[], None], other_bars: dict[str, Sequence[str]]) -> None:
         """Show output for a moment, and pass on what has happened. Signals come first, because they explain exits."""
-        supervision, ended = self._supervision, self.processes.poll(POLL_S)
-        for process in (*self.processes.alive, *ended):
+        supervision, ended = self._supervision, self._collect_exits(POLL_S)
+        for process in (*self.alive, *ended):
             for report in process.take_reports():
                 member = _member(process) if process.leader is None else None
                 self.carry_out(supervision.on_report(member, report, time.monotonic()))
@@ -106,16 +131,52 @@ class Children:
                 case Replace(rank, incarnation):
                     self._spawn("worker", rank, incarnation)
                 case Kill(members):
-                    self.processes.kill(self._leaders(members))
+                    for process in self._leaders(members):
+                        process.kill()
                 case EndAll(grace_s):
-                    self.processes.stop(grace_s)
+                    self.stop(grace_s)
                 case CloseListeners():
                     for listener in self._listeners:
                         listener.close()
 
-    def _leaders(self, members: Sequence[Member] | None = None) -> list[Process]:
+    def stop(self, grace_s: float = STOP_S) -> None:
+        """Terminate all running processes, and kill them after `grace_s`."""
+        for process in self.alive:
+            process.terminate()
+        self._supervisor.kill_after(grace_s)
+        while self.alive:
+            self._collect_exits(POLL_S / 2)
+
+    def _show(self, process: LaunchedProcess, data: bytes) -> None:
+        shown = [line for line in process.lines(data) if process.leader is None or line.startswith(PREFIX)]
+        self._progress.print_lines(process.name, shown)
+
+    def _collect_exits(self, timeout_s: float) -> list[LaunchedProcess]:
+        """Show output for up to `timeout_s`, and return the servers and leaders that have exited."""
+        exits = self._supervisor.poll(timeout_s)
+        for process in self.alive:  # What a leader has reported decides what its follower's crash means.
+            process.read_reports()
+        for process, _, code in exits:
+            process.code = code
+            process.close()
+            if process.died:
+                self._kill_other_ranks(process)
+        ended = [process for process, _, _ in exits if process.leader is None]
+        self.ended += ended
+        return ended
+
+    def _kill_other_ranks(self, crashed: LaunchedProcess) -> None:
+        if (leader := crashed.leader) is None:
+            for other in self.alive:
+                if other.leader is crashed and other.child.poll() is None:
+                    other.kill()
+        elif leader.died and (leader.code is None or Report.RANK_LOST in leader.reported):
+            leader.crashed_follower = leader.crashed_follower or crashed
+            leader.child.send_signal(signal.SIGKILL)
+
+    def _leaders(self, members: Sequence[Member] | None = None) -> list[LaunchedProcess]:
         """Return all or these running servers and workers, without the followers of multi-rank workers."""
-        leaders = [process for process in self.processes.alive if process.leader is None]
+        leaders = [process for process in self.alive if process.leader is None]
         return leaders if members is None else [process for process in leaders if _member(process) in members]
 
     def _last_active_s(self) -> float:
@@ -150,14 +211,16 @@ class Children:
         for rank in range(1, ranks):
             self._start_process(msgspec.structs.replace(spec, rank=rank, identity=None), []).leader = leader
 
-    def _start_process(self, spec: ProcessSpec, files: list[int]) -> Process:
-        process = self.processes.start(spec, self._fork_servers[spec.role], files)
+    def _start_process(self, spec: ProcessSpec, files: list[int]) -> LaunchedProcess:
+        process = LaunchedProcess(spec, self._fork_servers[spec.role])
+        self._supervisor.add(process, process.child)
+        process.send_spec(files)
         self._log.write("spawn", name=process.name, pid=process.child.pid)
         self._log.flush()
         return process
 
 
-def _member(process: Process) -> Member:
+def _member(process: LaunchedProcess) -> Member:
     return process.spec.role, process.spec.index
 
 

@@ -8,9 +8,7 @@ import io
 import logging
 import os
 import secrets
-import select
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -21,12 +19,15 @@ import msgspec
 
 from paceline.errors import Interrupted, StopRequested
 from paceline.launching.processes.interpreter import hash_seed_variables
-from paceline.launching.processes.setup import die_with_parent
 from paceline.launching.socket_folder import socket_folder
 from paceline.monitor.live.terminal_output import MergedErrors
 from paceline.protocol import messages as m
 from paceline.protocol.lifecycle.joined_devices import JoinedDevices, Restart, SignalAll
 from paceline.run.launcher.follower_processes import repeat_command
+from paceline.supervisor.child import Child
+from paceline.supervisor.lifeline import die_with_parent
+from paceline.supervisor.output import Output
+from paceline.supervisor.supervisor import Supervisor
 from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
@@ -35,7 +36,6 @@ VARIABLE = "PACELINE_JOINED_DEVICE"
 """Holds a `DeviceProcess`."""
 
 POLL_S = 0.1
-READ_BYTES = 1 << 20
 
 
 class DeviceProcess(msgspec.Struct, frozen=True):
@@ -92,9 +92,8 @@ class _Processes:
         join, stdout = secrets.token_hex(8), os.dup(1)
         self._specs = [DeviceProcess(m.OfferedDevice(join, index, count), folder, stdout) for index in range(count)]
         self._environment, self._folder = {**environment, **hash_seed_variables()}, folder
-        self._decisions, self._errors = JoinedDevices(count), MergedErrors()
-        self._pipes = [os.pipe() for _ in range(count)]
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._decisions = JoinedDevices(count)
+        self._supervisor = Supervisor[int, Child](MergedErrors().show)
 
     def run(self) -> int:
         events, decisions = signals.EventQueue[int](), self._decisions
@@ -102,11 +101,10 @@ class _Processes:
             for device in range(len(self._specs)):
                 self._start(device)
             while decisions.exit_code is None:
-                ended = {device: code for device, each in self._running.items() if (code := each.poll()) is not None}
-                self._show_errors()
+                exits = self._supervisor.poll(POLL_S)
                 while number := events.get():  # Signals come first, because they explain exits.
                     self._carry_out(decisions.on_signal(number))
-                for device, code in ended.items():
+                for device, _, code in exits:
                     self._on_exit(device, code)
                 self._carry_out(decisions.tick(time.monotonic()))
         return decisions.exit_code
@@ -114,10 +112,9 @@ class _Processes:
     def _start(self, device: int) -> None:
         spec = self._specs[device]
         environment = self._environment | {VARIABLE: msgspec.json.encode(spec).decode()}
-        self._running[device] = repeat_command(environment, [spec.stdout], stderr=self._pipes[device][1])
+        self._supervisor.add(device, repeat_command(environment, [spec.stdout], Output()))
 
     def _on_exit(self, device: int, code: int) -> None:
-        del self._running[device]
         was_leaving, commands = self._decisions.is_leaving, self._decisions.on_exit(device, code, time.monotonic())
         if code < 0 and -code != signal.SIGINT and not was_leaving:
             then = "starting it again" if Restart(device) in commands else "check this host's memory, and join again"
@@ -134,10 +131,4 @@ class _Processes:
                 case Restart(device):
                     self._start(device)
                 case SignalAll(number):
-                    for child in self._running.values():
-                        child.send_signal(number)
-
-    def _show_errors(self) -> None:
-        readers = [reader for reader, _ in self._pipes]
-        for reader in select.select(readers, [], [], POLL_S)[0]:
-            self._errors.show(readers.index(reader), os.read(reader, READ_BYTES))
+                    self._supervisor.send_signal(number)

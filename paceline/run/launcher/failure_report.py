@@ -5,7 +5,7 @@ from pathlib import Path
 from paceline.errors import PacelineError, ResumeError, ServerLost, Suspended, TrainError, by_name
 from paceline.job import Job
 from paceline.protocol.lifecycle.supervision import Report
-from paceline.run.launcher.launched_process import Process
+from paceline.run.launcher.launched_process import LaunchedProcess
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.events import event_types as ev
 from paceline.store.events.best_effort_file import UNRECORDED
@@ -14,7 +14,7 @@ from paceline.store.events.reader import replay
 LINK_ERRORS = ("AddressError", "AuthError", "ServerLost")
 
 
-def run_error(job: Job, folder: Path, ended: list[Process], has_begun: bool = False) -> PacelineError | None:
+def run_error(job: Job, folder: Path, ended: list[LaunchedProcess], has_begun: bool = False) -> PacelineError | None:
     """Return the error that ended the run, or None if it succeeded. `has_begun` is whether it has trained."""
     colocated = job.servers.placement == "colocated"
     for process in ended:

@@ -198,7 +198,7 @@ class Launcher:
                 status, error = "interrupted", interrupted
             finally:
                 (folder / invitation.FILE).unlink(missing_ok=True)
-                self._children.processes.stop()
+                self._children.stop()
                 if self.programs is not None:
                     self.programs.close()
                 failed_checks.remove_suspects(folder)  # A signal may have come before `_restart`.
@@ -273,7 +273,7 @@ class Launcher:
             self._start(checkpoint)
         while True:
             with contextlib.suppress(signals.Blocked):  # The next poll answers the signal.
-                if not (self._children.processes.alive or self._restart()):
+                if not (self._children.alive or self._restart()):
                     break
                 self._poll()
         if self.programs is not None:
@@ -288,7 +288,7 @@ class Launcher:
         """Stop the run if a local program has failed. Return the programs' progress bars."""
         if self.programs is None or self.programs.copies is None:
             return {}
-        may_start = self._supervision.is_running and bool(self._children.processes.alive)
+        may_start = self._supervision.is_running and bool(self._children.alive)
         if (error := self.programs.poll(may_start, self._supervision.has_begun)) is not None:
             self._handle_events()  # Signals come first, because they explain exits.
             self._children.carry_out(self._supervision.on_program_failed(error, time.monotonic()))
@@ -369,7 +369,7 @@ class Launcher:
     def _children_error(self) -> PacelineError | None:
         if self._supervision.lifecycle.cause is not None:  # The signal decides the outcome.
             return None
-        return run_error(self.job, self.folder, self._children.processes.ended, self._supervision.has_begun)
+        return run_error(self.job, self.folder, self._children.ended, self._supervision.has_begun)
 
 
 class _StoppedWhileStarting(Exception):

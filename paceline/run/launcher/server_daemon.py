@@ -9,7 +9,6 @@ import select
 import signal
 import socket
 import struct
-import subprocess
 import sys
 import threading
 import time
@@ -31,6 +30,7 @@ from paceline.links import transport
 from paceline.run.launcher.launcher import Launcher
 from paceline.store.events import event_types as ev
 from paceline.store.events.reader import last
+from paceline.supervisor.child import Subprocess
 
 POLL_S = 0.2
 SHUTDOWN_S = 20.0
@@ -96,13 +96,7 @@ def start(
     del variables[LAUNCHED.encode()]
     with ours:
         with theirs:
-            subprocess.Popen(
-                command(__name__, str(theirs.fileno())),
-                env=variables,
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.DEVNULL,
-                start_new_session=True,
-            )
+            Subprocess(command(__name__, str(theirs.fileno())), variables, files=[theirs.fileno()])
         control_socket.send(ours, msgspec.msgpack.encode(task))
         try:
             answer = msgspec.msgpack.decode(control_socket.receive(ours)[0], type=Answer)

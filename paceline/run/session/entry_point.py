@@ -23,7 +23,6 @@ from paceline.launching.processes.interpreter import THREADS
 from paceline.launching.processes.setup import (
     configure_interpreter,
     configure_process,
-    die_with_parent,
     fast_exit,
     use_threads,
 )
@@ -37,6 +36,7 @@ from paceline.run.session.lifecycle_driver import LifecycleDriver
 from paceline.run.session.server_session import colocated_server, run_server
 from paceline.split.failure import RankLost
 from paceline.store.events.event_log import EventLog
+from paceline.supervisor.lifeline import die_with_parent
 from paceline.utils import signals
 
 INTERRUPT_RETRY_MS = 100

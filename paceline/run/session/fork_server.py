@@ -13,6 +13,7 @@ from typing import Any
 
 from paceline.launching.processes import control_socket, setup
 from paceline.run.session import entry_point
+from paceline.supervisor.lifeline import die_with_parent
 from paceline.utils import signals
 from paceline.utils.log import ignoring_errors
 from paceline.utils.posix import memfd_create
@@ -24,7 +25,7 @@ def main(requests: socket.socket) -> int:
     """Warm up, then fork on request. Returns only in forked children, with their exit code."""
     if sys.platform != "linux":
         raise OSError("the fork server needs Linux")
-    setup.die_with_parent()
+    die_with_parent()
     gc.disable()  # Collection would take a quarter of the import time, and find little.
     collect_output(output_file())
     warm_up()
@@ -37,7 +38,7 @@ def main(requests: socket.socket) -> int:
             os.setsid()
             gc.enable()
             return entry_point.main(socket.socket(fileno=control))
-        setup.die_with_parent()
+        die_with_parent()
         requests = socket.socket(fileno=files[0])
         collect_output(output_file())
         import_all(*arguments)
