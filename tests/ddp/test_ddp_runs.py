@@ -47,8 +47,9 @@ def waiting_pair(folder, flags=""):
 
 
 def rank_processes(folder):
-    wait_for(lambda: (folder / "process-1").exists() and (folder / "process-1").read_text())
-    return [psutil.Process(int((folder / f"process-{rank}").read_text())) for rank in range(2)]
+    files = [folder / f"process-{rank}" for rank in range(2)]
+    wait_for(lambda: all(file.exists() and file.read_text() for file in files))
+    return [psutil.Process(int(file.read_text())) for file in files]
 
 
 def have_ended(processes):
