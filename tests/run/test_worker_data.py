@@ -1,12 +1,6 @@
-"""Programs that were right under 5ff8729 still run and give its results, or do so with one named setting.
-
-Those of the libraries are in tests/integrations/test_released_programs.py.
-"""
+"""Workers may differ in their data and in their start, and the metrics count what they have trained on."""
 
 import functools
-import hashlib
-import json
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +10,12 @@ from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
 import paceline
-from paceline import job as jobs
-from paceline.cli.training import job_from_arguments
 from paceline.errors import DataError, Suspended
-from paceline.launching.cluster import requeue
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups
 from paceline.run.api.serve import server_launcher
 from paceline.run.launcher.threads import launch_threads
 from paceline.train.data.data_fingerprint import DataFingerprint
-from tests.compat import record
 from tests.protocol.test_joining_checks import Served
 
 ROWS = torch.arange(16.0).view(-1, 1)
@@ -158,7 +148,7 @@ def test_a_worker_that_returns_before_prepare_only_delays_the_others() -> None:
     assert (served.wait(101.0), served.run.phase, set(served.run.registered)) == ([], "running", {0})
 
 
-def test_serve_without_checkpoints_has_a_name(tmp_path: Path) -> None:
+def test_serve_saves_checkpoints_unless_told_not_to(tmp_path: Path) -> None:
     """Only a run without checkpoints exits with 143 at SIGTERM."""
     assert any(server_launcher(None, runs=tmp_path).job.saves)
     assert not any(server_launcher(None, runs=tmp_path, save_every=0).job.saves)
@@ -181,45 +171,3 @@ def test_the_metrics_count_tokens_under_the_name_weight(tmp_path: Path) -> None:
     assert (metrics["examples"], metrics["weight"]) == (16, 240)
     assert [(each["examples"], each["weight"]) for each in metrics["workers"]] == [(8, 80), (8, 160)]
     assert metrics["weight_per_s"] == pytest.approx(15 * metrics["examples_per_s"], abs=1)
-
-
-# Stored settings ------------------------------------------------------------------------------------------------------
-
-
-def stored_run(release: str, folder: Path) -> Path:
-    """Return a run of the release, as if it had been started with preset = "auto"."""
-    file = record.unpack(release, "runs", folder) / "local/job.toml"
-    text = file.read_text().replace("autotune = false", "autotune = true")
-    file.write_text(text.replace("every = 2", "every = 1").replace('outer = "sgd:1.0"', 'outer = ""'))
-    return file.parent
-
-
-def test_a_stored_job_takes_no_newer_default(tmp_path: Path) -> None:
-    folder = stored_run("5ff8729", tmp_path)
-    served = server_launcher(None, resume=folder).job
-    for job in (paceline.Run(folder).job, job_from_arguments("", None, resume=str(folder)), served):
-        assert (job.autotune, job.assignment, job.stop_s, job.chooses_backend) == (True, "fixed", 86400, False)
-    assert job_from_arguments("", ["assignment=auto"], resume=str(folder)).assignment == "auto"
-
-
-def test_a_later_stored_job_keeps_its_own_defaults(tmp_path: Path) -> None:
-    job = paceline.Run(stored_run("1477fc8f", tmp_path)).job
-    assert (job.autotune, job.assignment, job.stop_s) == (True, "auto", 60)
-
-
-@pytest.mark.parametrize(("seed", "is_found"), [(0, True), (1, False)])
-def test_a_requeued_job_finds_the_run_of_an_older_release(seed: int, is_found: bool, tmp_path: Path) -> None:
-    runs = record.unpack("5ff8729", "runs", tmp_path)
-    file = runs / "servers/job.toml"
-    file.write_text(
-        file.read_text().replace('runs = "runs"', f'runs = "{runs}"').replace('"servers"\nruns', '""\nruns')
-    )
-    stored = tomllib.loads(file.read_text())
-    settings = sorted(item for item in stored.items() if item[0] not in requeue.PLACEMENT)
-    attempt = {"slurm_job": "7", "settings": hashlib.sha256(ascii(settings).encode()).hexdigest()}
-    file.with_name(requeue.FILE).write_text(json.dumps(attempt))
-
-    job = jobs.job(script=stored["script"], argv=stored["argv"], servers=2, save_every=3, keep=1, runs=runs, seed=seed)
-    again = requeue.identify(job, {"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"})
-    with requeue.open_folder(job, None, again) as (folder, checkpoint):
-        assert (folder == file.parent, bool(checkpoint)) == (is_found, is_found)

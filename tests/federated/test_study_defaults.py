@@ -1,4 +1,4 @@
-"""Federated programs that were right under an earlier release, and the ways to opt in to today's checks."""
+"""A study tolerates void rounds and differing sites by default, and some settings opt in to checks and pauses."""
 
 import functools
 import math
