@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from benchmarks.compressed_loss.tasks import Examples, Task
 from paceline.codecs import sums
 from paceline.codecs.core import parse
-from paceline.codecs.residuals import Residual, Residuals
+from paceline.sums.residuals import Residual, Residuals
 
 MACHINES = 2
 STEPS = 100

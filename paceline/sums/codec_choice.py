@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from paceline.codecs.automatic import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
 from paceline.costs.codecs import HINT_SAVING, TOLERANCE, most_bits
+from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
 from paceline.sums.group import PeerGroup
 from paceline.sums.link_times import LinkProbe, RowGather, StepTimer, StepTimes
 from paceline.utils.log import notice

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from paceline.codecs import Codec, feedback_limit, sums
-from paceline.codecs.residuals import Residual, Residuals
 from paceline.sums.group import PeerGroup
+from paceline.sums.residuals import Residual, Residuals
 from paceline.utils.torch_private import foreach_copy_
 
 

@@ -6,12 +6,12 @@ import pytest
 import torch
 
 from paceline.codecs import Form, feedback_limit, kernels, parse, sums
-from paceline.codecs.automatic import AutoCodec, SumTimes, hint_line
 from paceline.codecs.quantization import pack_bits, unpack_bits
-from paceline.codecs.residuals import Residual, Residuals
 from paceline.costs import codecs as costs
 from paceline.errors import FrameError
 from paceline.model.serialization import state_dicts
+from paceline.sums.auto_codec import AutoCodec, SumTimes, hint_line
+from paceline.sums.residuals import Residual, Residuals
 
 KINDS = ["half", "half:bf16", "int16", "8bit", "int4", "int2", "sign"]
 

@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from paceline import job as jobs
-from paceline.codecs.automatic import AutoCodec, SumTimes
 from paceline.costs.codecs import AUTO_CODECS, dense
 from paceline.errors import TrainError
 from paceline.model.layout import Chunk
 from paceline.protocol import messages as m
 from paceline.run.launcher.threads import launch_threads
 from paceline.run.server.shard_driver import ShardDriver
+from paceline.sums.auto_codec import AutoCodec, SumTimes
 from paceline.utils.log import notice
 from paceline.workers.servers import auto_codec
 from paceline.workers.servers import worker as servers

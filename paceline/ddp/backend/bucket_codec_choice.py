@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from paceline.codecs.automatic import WINDOW_STEPS, AutoCodec
+from paceline.sums.auto_codec import WINDOW_STEPS, AutoCodec
 from paceline.sums.codec_choice import CodecChoice
 from paceline.sums.group import PeerGroup
 from paceline.sums.link_times import StepTimes, has_wait_changed

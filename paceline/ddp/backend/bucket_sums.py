@@ -7,9 +7,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paceline.codecs import Codec
-from paceline.codecs.residuals import Residuals
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.sums.compressed_sum import CompressedSum, Term
+from paceline.sums.residuals import Residuals
 
 
 class Collectives:

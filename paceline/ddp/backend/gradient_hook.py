@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paceline.codecs import REGISTRY, parse, sums
-from paceline.codecs.residuals import Residuals
 from paceline.config import values
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
@@ -24,6 +23,7 @@ from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
 from paceline.ddp.backend.step_watcher import StepWatcher
 from paceline.errors import JobError, ModelError
 from paceline.sums.compressed_sum import Term
+from paceline.sums.residuals import Residuals
 from paceline.utils.torch_private import is_in_backward, unlist_communication_hook
 
 CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from paceline.codecs.residuals import Residuals, is_reset
+from paceline.sums.residuals import Residuals, is_reset
 from paceline.utils.torch_private import version_of
 
 

@@ -6,7 +6,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.codecs.automatic import hint_line
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.machines.choice import prediction
 from paceline.machines.choice.kinds import KINDS
@@ -14,6 +13,7 @@ from paceline.machines.choice.kinds.base import WayKind
 from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.split.sharing.messages import INT8_SCALE
+from paceline.sums.auto_codec import hint_line
 
 HINT_GAIN = 1.2
 """A setting that changes the result is mentioned if it should be this many times as fast."""

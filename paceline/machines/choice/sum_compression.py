@@ -7,7 +7,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from paceline.codecs import sums
-from paceline.codecs.automatic import EARLY_STEPS, AutoCodec, SumTimes, describe, hint_line, switch_line
 from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
 from paceline.machines.choice.links import measure_links
 from paceline.machines.choice.ways import Prediction
@@ -16,6 +15,7 @@ from paceline.split.sharing.compressed_sum import CompressingCoder
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
+from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, describe, hint_line, switch_line
 
 logger = logging.getLogger(__name__)
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from paceline.codecs.automatic import CODING_S_PER_BYTE
 from paceline.costs import transfer
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Seconds
 from paceline.machines.choice.ways import Layer, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
+from paceline.sums.auto_codec import CODING_S_PER_BYTE
 
 TASK_S = 0.001
 """paceline's own work in one pass, or in one pass of a micro-batch through a stage."""

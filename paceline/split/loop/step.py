@@ -25,7 +25,6 @@ from typing import Any
 import msgspec
 from torch import nn
 
-from paceline.codecs.automatic import SumTimes
 from paceline.errors import PacelineError
 from paceline.machines.choice.repeated_work import RepeatedWork
 from paceline.machines.same_result.comparisons import SameResult
@@ -38,6 +37,7 @@ from paceline.split.pipeline.reviews import StepFindings
 from paceline.split.sharing.loss_record import LossSummary
 from paceline.split.split_model import SplitModel
 from paceline.store.events.memory_use import MemorySampler
+from paceline.sums.auto_codec import SumTimes
 from paceline.train.checks.local_gradients import LocalGradientCheck
 from paceline.train.context import WorkerContext
 from paceline.train.exchange.interfaces import Contribution, StepResult

@@ -7,10 +7,10 @@ import torch
 from torch import Tensor
 
 from paceline.codecs import label, parse, sums
-from paceline.codecs.residuals import Key, Residual, Residuals, is_reset
 from paceline.model.tensor_bytes import dtype_name
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.buckets import BucketCoder, Contents, by_dtype_and_device, frame
+from paceline.sums.residuals import Key, Residual, Residuals, is_reset
 
 
 class _SentBucket(NamedTuple):

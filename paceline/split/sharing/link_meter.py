@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from paceline.codecs.automatic import SumTimes
 from paceline.model.tensor_bytes import Bytes
 from paceline.split.link_mesh import LinkMesh
+from paceline.sums.auto_codec import SumTimes
 
 TOPIC = "the time of a bucket"
 

@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import torch
 
-from paceline.codecs.residuals import Residuals
 from paceline.config import backends
 from paceline.costs.codecs import AUTO_CODECS
 from paceline.costs.units import Bytes
@@ -14,6 +13,7 @@ from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.sums.codec_choice import CodecChoice
 from paceline.sums.group import Group, PeerGroup
+from paceline.sums.residuals import Residuals
 from paceline.utils.log import notice
 from paceline.workers.allreduce.gradients import GradientReducer
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from paceline.codecs import Codec, parse, sums
-from paceline.codecs.residuals import Residuals
 from paceline.model.device_identity import widest_float
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN, ModelSpec
@@ -21,6 +20,7 @@ from paceline.model.tensor_bytes import dtype_of, on_gradient
 from paceline.model.weighted_sums import sum_dtype
 from paceline.sums.compressed_sum import CompressedSum, Term
 from paceline.sums.group import Group, GroupBroken, PeerGroup
+from paceline.sums.residuals import Residuals
 from paceline.train.exchange.gradient_changes import SentGradients
 from paceline.train.exchange.optimizer_control import clip_
 

@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
-from paceline.codecs.automatic import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe, gain_clause
 from paceline.config import combinations
 from paceline.costs.codecs import AUTO_CODECS, BITS, break_even, most_bits
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.job import Job
 from paceline.model.layout import Chunk
 from paceline.protocol import messages as m
+from paceline.sums.auto_codec import EARLY_STEPS, WINDOW_STEPS, AutoCodec, SumTimes, describe, gain_clause
 from paceline.workers.servers.compression import ChunkCodecs
 from paceline.workers.servers.link_speed import Upload, exchange_times
 from paceline.workers.servers.weight_receiver import Arrival

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paceline.client.connection import Client
-from paceline.codecs.automatic import SumTimes
 from paceline.job import Job
 from paceline.links.link_probe import probe_link
 from paceline.protocol import messages as m
+from paceline.sums.auto_codec import SumTimes
 from paceline.workers.servers.weight_receiver import Arrival
 
 PROBE_BYTES = (8_000, 128_000, 512_000)
