@@ -30,7 +30,7 @@ def compresses(codec: Codec, tensor: Tensor) -> bool:
     dtype = str(tensor.dtype).removeprefix("torch.")
     if codec.form(tensor.shape, dtype, tensor.numel()) is None:
         return False
-    return codec.nbytes(Form(padded(codec, tensor.numel()))) < tensor.numel() * tensor.itemsize
+    return bucket_bytes(codec, [tensor]) < bucket_bytes(None, [tensor])
 
 
 def padded(codec: Codec, numel: int) -> int:
@@ -38,13 +38,17 @@ def padded(codec: Codec, numel: int) -> int:
     return numel + -numel % codec.size if isinstance(codec, Blockwise) else numel
 
 
+def bucket_bytes(codec: Codec | None, tensors: Iterable[Tensor]) -> int:
+    """Return the size of the payload of `encode_terms` for these tensors. Without a codec, it is their own size."""
+    if codec is None:
+        return sum([each.numel() * each.itemsize for each in tensors])
+    return codec.nbytes(Form(sum([padded(codec, each.numel()) for each in tensors])))
+
+
 def sent_bytes(codec: str, tensors: Iterable[Tensor]) -> int:
     """Return the size of these tensors' gradients under the codec with this name, which may be "none"."""
     parsed = parse(codec)
-    return sum(
-        parsed.nbytes(Form(padded(parsed, each.numel()))) if compresses(parsed, each) else each.numel() * each.itemsize
-        for each in tensors
-    )
+    return sum(bucket_bytes(parsed if compresses(parsed, each) else None, [each]) for each in tensors)
 
 
 def join(codec: Codec, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None]) -> Tensor:

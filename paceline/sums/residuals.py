@@ -11,7 +11,7 @@ from paceline.codecs.sums import RESIDUAL_DTYPE
 from paceline.utils.torch_private import foreach_mul
 
 Key = tuple[int, int]
-"""The index of a tensor or a bucket, and the number of its slice."""
+"""The index of a leaf, and the number of its slice."""
 
 
 class Residual(NamedTuple):
@@ -112,6 +112,16 @@ class Residuals:
                 kept = foreach_mul([residuals[key].values for key in keys], condition.to(device, RESIDUAL_DTYPE))
                 for key, values in zip(keys, kept, strict=True):
                     residuals[key] = residuals[key]._replace(values=values)
+
+    def cut_whole_terms(self, rank: int, size: int) -> None:
+        """Give each slice of an average among `size` ranks its part of the residuals that were saved for whole terms."""
+        whole_terms = self._committed
+        self._committed = {}
+        for (index, _), (values, source_norm) in whole_terms.items():
+            for part, piece in enumerate(values.tensor_split(size)):
+                # A rank's own slice held the error of the average, multiplied by the number of ranks.
+                residual = piece / size if part == rank else piece
+                self._committed[index, part] = Residual(residual, source_norm / size)
 
     def _take_pending(self, indices: Container[int] | None) -> dict[Key, Residual]:
         keys = [key for key in self._pending if indices is None or key[0] in indices]

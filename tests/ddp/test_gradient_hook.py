@@ -215,8 +215,8 @@ def test_buckets_travel_during_the_backward_pass(ranks: Results) -> None:
     assert "gradient" in events[events.index("all_to_all_single") :]
     buckets = 2
     phases = 1 if len(ranks) == 2 else 2
-    assert events.count("all_to_all_single") == buckets * phases
-    assert events.count("all_reduce") == 1, "only the bias is summed exactly"
+    assert events.count("all_to_all_single") == (buckets + 1) * phases, "only the bias travels apart, exactly"
+    assert "all_reduce" not in events
 
 
 def test_auto_equals_plain_ddp_on_a_fast_link(ranks: Results) -> None:

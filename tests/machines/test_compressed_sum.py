@@ -7,7 +7,6 @@ import torch
 from torch import nn
 
 from paceline.codecs import sums
-from paceline.split.sharing.compressed_sum import CompressingCoder
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.messages import LinkChannel
 from tests.machines.test_many_machines import Network, backward, new_leaves
@@ -18,14 +17,14 @@ ERRORS = {"half:bf16": 0.01, "int16": 0.004, "8bit": 0.015, "int4": 0.2, "int2":
 
 def compressed_sum(mesh, codec):
     total = LinkSum(LinkChannel(mesh), "gradients")
-    total.coder = CompressingCoder(mesh, codec, lambda: True)
+    total.compression.use(codec)
     return total
 
 
 def take_gradients(total, leaves, is_applied=True):
     """End a step as an optimizer and `zero_grad` do."""
     if is_applied:
-        total.coder.residuals.commit()
+        total.compression.residuals.commit()
     gradients = [leaf.grad for leaf in leaves.values()]
     for leaf in leaves.values():
         leaf.grad = None

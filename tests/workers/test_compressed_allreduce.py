@@ -222,7 +222,7 @@ def test_a_newcomer_and_a_member_that_has_hinted_time_the_same_steps(
     expected = descend(tmp_path, 12, workers=2)
     notices = pretend_link(monkeypatch, [3.5] * 12)
     groups: dict[int, Any] = {}
-    set_group = compression.Compression.set_group
+    set_group = compression.JobCodec.set_group
 
     def forget_on_rank_1(self: Any, group: Any, *args: Any) -> None:
         if group.rank == 1:
@@ -235,7 +235,7 @@ def test_a_newcomer_and_a_member_that_has_hinted_time_the_same_steps(
             groups[1].abort()
         return 1.0
 
-    monkeypatch.setattr(compression.Compression, "set_group", forget_on_rank_1)
+    monkeypatch.setattr(compression.JobCodec, "set_group", forget_on_rank_1)
     monkeypatch.setattr(regrouping, "DETECTION_S", 0.05)
     assert difference(descend(tmp_path, 12, regroup, workers=2), expected) == 0
     assert len(notices) == 1

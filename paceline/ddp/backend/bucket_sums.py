@@ -1,15 +1,14 @@
-"""Average one of DDP's buckets over a process group, either exactly or with the all-reduce's `CompressedSum`."""
+"""Average one of DDP's buckets over a process group, either exactly or as a compressed `GroupAverage`."""
 
-from collections.abc import Sequence
+from collections.abc import Container
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from paceline.codecs import Codec
 from paceline.model.replica.device_queue import DeviceQueue
-from paceline.sums.compressed_sum import CompressedSum, Term
-from paceline.sums.residuals import Residuals
+from paceline.sums.compression import Compression
+from paceline.sums.group_sum import GroupAverage
 
 
 class Collectives:
@@ -80,32 +79,27 @@ class BucketSum:
         # A future that knows its GPU makes DDP's stream wait for the stream that has decoded the bucket.
         self.future = torch.futures.Future[Tensor](devices=[buffer.device] if buffer.is_cuda else None)
         self._group = Collectives(process_group, buffer.device)
-        self._shares = [1 / self._group.size] * self._group.size
-        self._compressed: CompressedSum | None = None
+        self._compressed: GroupAverage | None = None
 
     def send_exact(self) -> None:
         """Start the all-reduce that DDP would. Dividing first keeps a float16 sum from overflowing."""
-        self._group.begin(self.buffer.mul_(self._shares[0]))
+        self._group.begin(self.buffer.mul_(1 / self._group.size))
 
-    def send_compressed(
-        self, codec: Codec, residuals: Residuals, terms: Sequence[Term], exact: Sequence[Tensor]
-    ) -> None:
-        """Start to exchange the bucket, which consists of the `terms` to compress and the `exact` gradients."""
-        self._compressed = CompressedSum(self._group, codec, residuals)
-        self._compressed.send_exact(exact, self._shares[0])
-        self._compressed.send(terms)
+    def send_compressed(self, compression: Compression, gradients: dict[int, Tensor], absent: Container[int]) -> None:
+        """Start to exchange the bucket, which consists of these `gradients`. See `GroupAverage`."""
+        self._compressed = GroupAverage(self._group, compression, gradients, absent)
 
     def reduce(self) -> None:
         """Wait for the other ranks' terms, and add them. More than two ranks then start to gather their slices."""
         self._group.finish()
         if self._compressed is not None:
-            self._compressed.begin_average(self._shares)
+            self._compressed.reduce([1.0] * self._group.size)
 
     def finish(self, factor: Tensor | None) -> None:
         """Wait for the rest of the average, multiply it by the scalar `factor` if there is one, and give it to DDP."""
         self._group.finish()
         if self._compressed is not None:
-            self._compressed.end_average(self._shares)
+            self._compressed.finish()
         if factor is not None:
             self.buffer.mul_(factor.to(self.buffer.device))
         self.future.set_result(self.buffer)

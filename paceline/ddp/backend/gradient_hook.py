@@ -22,8 +22,7 @@ from paceline.ddp.backend.bucket_codec_choice import BucketCodecChoice
 from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
 from paceline.ddp.backend.step_watcher import StepWatcher
 from paceline.errors import JobError, ModelError
-from paceline.sums.compressed_sum import Term
-from paceline.sums.residuals import Residuals
+from paceline.sums.compression import Compression
 from paceline.utils.torch_private import is_in_backward, unlist_communication_hook
 
 CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'
@@ -106,8 +105,8 @@ class GradientHook:
         # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
-        self._residuals = Residuals()
-        self._watcher = StepWatcher(self._residuals)
+        self._compression = Compression()
+        self._watcher = StepWatcher(self._compression.residuals)
         weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
         self._in_flight: list[BucketSum] = []
         self._seen: set[int] = set()
@@ -120,15 +119,7 @@ class GradientHook:
         is_alone = self._process_group.size() == 1
         if codec in AUTOMATIC_CODECS and not is_alone:
             self._choice = BucketCodecChoice(self._timing_group, self._sent_bytes, logging.getLogger(__name__))
-        self._use("none" if codec in AUTOMATIC_CODECS or is_alone else codec)
-
-    def _use(self, codec: str) -> None:
-        self._codec_name = codec
-        self._codec = parse(codec)
-        self._applies: dict[int, bool] = {}
-        """By parameter, whether the codec compresses its gradient."""
-        if codec == "none":
-            self._residuals.clear()  # They would be stale by the next compressed step.
+        self._compression.use("none" if codec in AUTOMATIC_CODECS or is_alone else codec)
 
     def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start to average a bucket. After the last one of a backward pass, complete all of them."""
@@ -166,27 +157,20 @@ class GradientHook:
     @torch.no_grad()
     def _send(self, buffer: Tensor, parameters: Sequence[Tensor]) -> BucketSum:
         sent = BucketSum(self._process_group, buffer)
-        if self._codec_name == "none" or buffer.is_sparse or not any(map(self._compresses, parameters)):
+        compression = self._compression
+        is_exact = compression.is_exact or buffer.is_sparse
+        compressed = [] if is_exact else [each for each in parameters if compression.applies(id(each), each)]
+        if not compressed:
             sent.send_exact()
             return sent
-        terms = []
-        exact = []
-        gradients = buffer.split([each.numel() for each in parameters])
-        for parameter, gradient in zip(parameters, gradients, strict=True):
-            if self._compresses(parameter):
-                self._watcher.watch(parameter)
-                # DDP discards the average of a parameter that no rank has used, so its residual must wait.
-                terms.append(Term(id(parameter), gradient, is_present=parameter.grad is not None))
-            else:
-                exact.append(gradient)
-        sent.send_compressed(self._codec, self._residuals, terms, exact)
+        for parameter in compressed:
+            self._watcher.watch(parameter)
+        parts = buffer.split([each.numel() for each in parameters])
+        gradients = {id(each): part.view(each.shape) for each, part in zip(parameters, parts, strict=True)}
+        # DDP discards the average of a parameter that no rank has used, so its residual must wait.
+        absent = {id(each) for each in compressed if each.grad is None}
+        sent.send_compressed(compression, gradients, absent)
         return sent
-
-    def _compresses(self, parameter: Tensor) -> bool:
-        key = id(parameter)
-        if key not in self._applies:
-            self._applies[key] = sums.compresses(self._codec, parameter)
-        return self._applies[key]
 
     @torch.no_grad()
     def _complete(self, buckets: Sequence[BucketSum]) -> None:
@@ -196,12 +180,12 @@ class GradientHook:
         factor = self._join_factor()
         for bucket in buckets:
             bucket.finish(factor)
-        if self._codec_name == "none":
+        if self._compression.is_exact:
             return
         self._watcher.after_average()
         # After an overflow, a program lowers its loss scale by a factor that the hook cannot see.
         are_finite = [bucket.is_finite().to(buckets[0].buffer.device) for bucket in buckets]
-        self._residuals.clear_unless(torch.stack(are_finite).all())
+        self._compression.residuals.clear_unless(torch.stack(are_finite).all())
 
     def _join_factor(self) -> Tensor | None:
         """Return the factor that turns an average over all ranks into one over those that still train, if DDP's `join`
@@ -215,10 +199,10 @@ class GradientHook:
 
     def _choose_codec(self, choice: BucketCodecChoice) -> None:
         self._timing_group.finish()
-        choice.after_sum(choice.timer.read(self._sent_bytes[self._codec_name], was_early=True))
+        choice.after_sum(choice.timer.read(self._sent_bytes[self._compression.name], was_early=True))
         choice.timer.restart()
-        if choice.codec != self._codec_name:
-            self._use(choice.codec)
+        if choice.codec != self._compression.name:
+            self._compression.use(choice.codec)
 
 
 def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:

@@ -11,7 +11,6 @@ from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
 from paceline.machines.choice.links import measure_links
 from paceline.machines.choice.ways import Prediction
 from paceline.split.link_mesh import LinkMesh
-from paceline.split.sharing.compressed_sum import CompressingCoder
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
@@ -34,7 +33,7 @@ def sum_shares(model: nn.Module, codec: str) -> dict[str, float]:
 
 
 class SumCompression:
-    """Connects the sum's coder to the script's steps, its loss scale and its checkpoints.
+    """Connects the sum's `Compression` to the script's steps, its loss scale and its checkpoints.
 
     Args:
         codec: The job's `sum_codec`.
@@ -53,14 +52,15 @@ class SumCompression:
         self._shared = shared
         self._mesh = shared.mesh
         self._is_automatic = codec == "auto"
-        self._coder = CompressingCoder(self._mesh, "none" if self._is_automatic else codec, self._is_replicated)
-        self._meter = total.meter
+        self._compression = total.compression
+        self._meter = total.peers.meter
         self._auto = AutoCodec({})
         self._trained: list[int] = []
         self._next_probe = 0
         """The first step after which the links may be probed again."""
-        if codec != "none":
-            total.coder = self._coder
+        total.may_compress = self._is_replicated  # The few sums of a pipeline stay exact.
+        if not self._is_automatic:
+            self._compression.use(codec)
         if self._is_automatic or (codec == "none" and gives_hint):
             self._meter.turn_on()
             self._mesh.barrier("measuring the gradient sum")
@@ -72,14 +72,14 @@ class SumCompression:
 
     def on_applied(self, parameters: Iterable[Tensor]) -> None:
         """Keep the rounding errors of the gradients that an optimizer has used."""
-        self._coder.residuals.commit(self._pending_indices(parameters))
+        self._compression.residuals.commit(self._pending_indices(parameters))
 
     def on_rejected(self, parameters: Iterable[Tensor]) -> None:
         """Forget the rounding errors of the gradients that a step has left out."""
-        self._coder.residuals.roll_back(self._pending_indices(parameters))
+        self._compression.residuals.roll_back(self._pending_indices(parameters))
 
     def _pending_indices(self, parameters: Iterable[Tensor]) -> set[int]:
-        if not self._coder.residuals.pending_indices:
+        if not self._compression.residuals.pending_indices:
             return set()
         stepped = set(map(id, parameters))
         with using_shards():
@@ -87,8 +87,8 @@ class SumCompression:
 
     def follow_loss_scale(self, read: Callable[[], float]) -> None:
         """Take the `get_scale` of the script's GradScaler, whose gradients are still scaled when they are summed."""
-        if self._coder.codec != "none":
-            self._coder.residuals.follow_loss_scale(read)
+        if not self._compression.is_exact:
+            self._compression.residuals.follow_loss_scale(read)
 
     # Choosing the bits ------------------------------------------------------------------------------------------------
 
@@ -121,7 +121,7 @@ class SumCompression:
 
     def _use(self, codec: str) -> None:
         self._auto.switch(codec)
-        self._coder.use(codec)
+        self._compression.use(codec)
 
     @using_shards()
     def _measure_sizes(self) -> None:
@@ -155,10 +155,10 @@ class SumCompression:
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        return {"sum_codec": self._coder.codec, "feedback": self._coder.state_dict()}
+        return {"sum_codec": self._compression.name, "feedback": self._compression.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self._is_automatic and state["sum_codec"] in AUTO_CODECS:
             self._use(state["sum_codec"])
-            self._auto.steps = EARLY_STEPS if self._coder.codec != "none" else 0
-        self._coder.load_state_dict(state["feedback"])
+            self._auto.steps = 0 if self._compression.is_exact else EARLY_STEPS
+        self._compression.load_state_dict(state["feedback"])

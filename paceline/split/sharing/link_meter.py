@@ -11,6 +11,7 @@ import msgspec
 from paceline.model.tensor_bytes import Bytes
 from paceline.split.link_mesh import LinkMesh
 from paceline.sums.auto_codec import SumTimes
+from paceline.sums.schedule import slice_count
 
 TOPIC = "the time of a bucket"
 
@@ -104,7 +105,7 @@ class LinkMeter:
             if nbytes := sum(each.nbytes for each in arrivals):
                 s_per_byte = max(s_per_byte, busy_s(arrivals, self._previous_s[machine]) / nbytes)
             self._previous_s[machine] = arrivals[-1].arrived_s
-        slices = self._mesh.size if self._mesh.size > 2 else 1  # A peer sends this machine one slice of each term.
+        slices = slice_count(self._mesh.size)  # A peer sends this machine one slice of each term.
 
         now_s = self._read_clock()
         times = SumTimes(now_s - self._step_began_s, self._overlap_s, s_per_byte / slices, self._sums)

@@ -12,13 +12,13 @@ from paceline.costs.units import Bytes
 from paceline.job import Job
 from paceline.protocol import messages as m
 from paceline.sums.codec_choice import CodecChoice
+from paceline.sums.compression import Compression
 from paceline.sums.group import Group, PeerGroup
-from paceline.sums.residuals import Residuals
 from paceline.utils.log import notice
 from paceline.workers.allreduce.gradients import GradientReducer
 
 
-class Compression:
+class JobCodec:
     """Sets the codec of a worker's `GradientReducer`s. A checkpoint saves its state as the component "codec".
 
     Args:
@@ -30,7 +30,8 @@ class Compression:
     """
 
     def __init__(self, job: Job, can_compress: bool) -> None:
-        self.residuals = Residuals()
+        self._compression = Compression()
+        self.residuals = self._compression.residuals
         self._job = job
         # Released programs rely on exact sums under "auto".
         self._codec = "none" if job.codec == "auto" else job.codec
@@ -89,8 +90,9 @@ class Compression:
         return "--via allreduce:links --codec adaptive"
 
     def _use(self, codec: str) -> None:
+        self._compression.use(codec)
         for reducer in self._reducers:
-            reducer.set_codec(codec, self.residuals)
+            reducer.set_codec(self._compression)
 
     # Steps ------------------------------------------------------------------------------------------------------------
 
@@ -127,11 +129,11 @@ class Compression:
 
     def state_dict(self) -> dict[str, Any]:
         """A checkpoint may be resumed with another `via`. The servers then read "codec" and "kept", and begin anew."""
-        return {"codec": self._job.codec, "kept": {}, "all-reduce": self.residuals.state_dict()}
+        return {"codec": self._job.codec, "kept": {}, "all-reduce": self._compression.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "all-reduce" in state:
-            self.residuals.load_state_dict(state["all-reduce"])
+            self._compression.load_state_dict(state["all-reduce"])
 
 
 def _spans_hosts(members: Sequence[m.GroupMember]) -> bool:

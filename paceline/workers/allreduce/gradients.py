@@ -12,15 +12,15 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from paceline.codecs import Codec, parse, sums
+from paceline.codecs import sums
 from paceline.model.device_identity import widest_float
 from paceline.model.replica.cpu import Replica
 from paceline.model.spec import FROZEN, ModelSpec
 from paceline.model.tensor_bytes import dtype_of, on_gradient
 from paceline.model.weighted_sums import sum_dtype
-from paceline.sums.compressed_sum import CompressedSum, Term
+from paceline.sums.compression import Compression
 from paceline.sums.group import Group, GroupBroken, PeerGroup
-from paceline.sums.residuals import Residuals
+from paceline.sums.group_sum import GroupAverage
 from paceline.train.exchange.gradient_changes import SentGradients
 from paceline.train.exchange.optimizer_control import clip_
 
@@ -85,7 +85,7 @@ class GradientReducer:
     does not affect rounding. With `expected_weight`, which predicts the step's weight, a bucket is sent once backward
     has filled it and all earlier ones. `on_first` is called before the first bucket is sent.
 
-    After `set_codec`, a `CompressedSum` sends the buckets in smaller segments, and `decompress` completes the sum.
+    After `set_codec`, the buckets travel in smaller segments, each as a `GroupAverage`, which `decompress` completes.
     """
 
     def __init__(
@@ -105,9 +105,8 @@ class GradientReducer:
         self._group: Group | None = None
         self._buffers: list[Tensor] = []
         self._views: list[list[Tensor]] = []
-        self._codec: Codec | None = None
-        self._residuals = Residuals()
-        self._compressed: CompressedSum | None = None
+        self._compression: Compression | None = None
+        self._averages: list[GroupAverage] = []
         self._is_average = False
         """Whether `decompress` has already divided the buckets by the total weight."""
         self._sent = SentGradients()
@@ -148,8 +147,8 @@ class GradientReducer:
         """Allocate the buckets in a new group, abandon the current sum, and return to exact sums."""
         self._group = group
         self.buckets = plan_buckets(self._replica.spec, self._optimizer_index, group.device.type != "cpu")
-        self._codec = None
-        self._compressed = None
+        self._compression = None
+        self._averages = []
         # Free the old buckets first.
         self._buffers = []
         self._views = []
@@ -159,12 +158,11 @@ class GradientReducer:
         self._total_weight = 1.0
         self._cut_segments(math.inf)
 
-    def set_codec(self, codec: str, residuals: Residuals) -> None:
-        """Use this codec, which may be "none", from the next sum on. The group must be a `PeerGroup` of two or more."""
+    def set_codec(self, compression: Compression) -> None:
+        """Use its present codec, which may be "none", from the next sum on. The group needs two or more members."""
         assert self._group is not None
-        self._codec = None if codec == "none" else parse(codec)
-        self._residuals = residuals
-        if self._codec is None and self._group.size > 2:
+        self._compression = None if compression.is_exact else compression
+        if compression.is_exact and self._group.size > 2:
             self._cut_segments(math.inf)  # Other cuts would change the order of the additions, and so the last bits.
         else:
             self._cut_segments(max(FIRST_BUCKET_BYTES, self.nbytes / SLOW_LINK_SEGMENTS))
@@ -250,10 +248,10 @@ class GradientReducer:
         if self._group is None:
             raise GroupBroken("the group broke during the backward pass")
         if not self.has_sent:
-            self._begin_sum(self._group)
+            self._begin_sum()
         segment = self._segments[self._sent_segments]
         memory = segment.memory
-        factor = 1.0 if self._group.size == 1 or self._codec is not None else weight / self._total_weight
+        factor = 1.0 if self._group.size == 1 or self._compression is not None else weight / self._total_weight
         gradients = [self._gradient(index, override) if weight else None for index in segment.tensors]
         for index, view, gradient in zip(segment.tensors, segment.views, gradients, strict=True):
             if gradient is None:
@@ -273,31 +271,26 @@ class GradientReducer:
         if not self._is_on_cpu:
             self._sums.append(memory.sum())
         self._sent_segments += 1
-        if self._codec is None:
+        if self._compression is None:
             self._group.begin(torch.view_as_real(memory).view(-1) if memory.is_complex() else memory)
         else:
-            self._send_compressed(self._codec, segment, gradients, weight)
+            self._send_compressed(self._compression, segment, gradients)
 
-    def _begin_sum(self, group: Group) -> None:
+    def _begin_sum(self) -> None:
         self._on_first()
         self._is_average = False
-        if self._codec is not None:
-            self._compressed = CompressedSum(cast(PeerGroup, group), self._codec, self._residuals)
+        self._averages = []
 
-    def _send_compressed(
-        self, codec: Codec, segment: Segment, gradients: Sequence[Tensor | None], weight: float
-    ) -> None:
-        assert self._compressed is not None
-        terms = [
-            Term(index, view.view(-1), is_present=gradient is not None)
-            for index, view, gradient in zip(segment.tensors, segment.views, gradients, strict=True)
-            if sums.compresses(codec, view)
-        ]
-        self._compressed.send(terms)
+    def _send_compressed(self, compression: Compression, segment: Segment, gradients: Sequence[Tensor | None]) -> None:
+        """Send the gradients of a segment to which the codec applies. All others, such as biases, go with the last."""
+        views = zip(segment.tensors, segment.views, strict=True)
+        sent = {index: view for index, view in views if compression.applies(index, view)}
         if self._sent_segments == len(self._segments):
-            views = (view for views in self._views for view in views)
-            exact = [view.view(-1) for view in views if view.numel() and not sums.compresses(codec, view)]
-            self._compressed.send_exact(exact, weight)
+            all_views = (both for each in self._segments for both in zip(each.tensors, each.views, strict=True))
+            sent |= {index: view for index, view in all_views if not compression.applies(index, view)}
+        absent = {index for index, gradient in zip(segment.tensors, gradients, strict=True) if gradient is None}
+        if sent:
+            self._averages.append(GroupAverage(cast(PeerGroup, self._group), compression, sent, absent))
 
     def _gradient(self, index: int, override: Mapping[str, Tensor] | None) -> Tensor | None:
         if override is None:
@@ -323,11 +316,17 @@ class GradientReducer:
 
         All members call this after `Group.finish`. Raises GroupBroken.
         """
-        compressed = self._compressed
-        self._compressed = None
-        if compressed is None or not any(weights):
+        averages = self._averages
+        self._averages = []
+        if not averages or not any(weights):
             return False
-        compressed.average(weights)
+        assert self._group is not None
+        for average in averages:
+            average.reduce(weights)
+        if self._group.size > 2:
+            self._group.finish()
+        for average in averages:
+            average.finish()
         self._is_average = True
         return True
 

@@ -33,7 +33,7 @@ from paceline.train.exchange.frozen_archive import FrozenArchive
 from paceline.train.exchange.interfaces import Contribution, check_finite
 from paceline.train.exchange.optimizer_control import step_optimizer
 from paceline.train.exchange.weight_sampler import WeightSampler
-from paceline.workers.allreduce.compression import Compression
+from paceline.workers.allreduce.compression import JobCodec
 from paceline.workers.allreduce.custom_optimizers import identical_step, training_mode
 from paceline.workers.allreduce.gradients import GradientReducer
 from paceline.workers.allreduce.model_buffers import BufferSync
@@ -98,7 +98,7 @@ class ReplicaOperations(TensorOperations):
         can_compress: bool = False,
     ) -> None:
         super().__init__()
-        self._compression = Compression(job, can_compress)
+        self._codec = JobCodec(job, can_compress)
         self.group: Group | None = None
         self._job, self._client, self._meter = job, client, meter
         self._make_factory, self._sharded_step = make_factory, sharded_step
@@ -150,7 +150,7 @@ class ReplicaOperations(TensorOperations):
 
     def describe(self, group: m.Group) -> str:
         nbytes = Bytes(sum(reduction.gradients.nbytes for reduction in self._reductions))
-        return self._compression.describe(group.members, nbytes, self._factory.describe(group, nbytes))
+        return self._codec.describe(group.members, nbytes, self._factory.describe(group, nbytes))
 
     def connect(self, group: m.Group) -> None:
         if self.group is not None:
@@ -167,7 +167,7 @@ class ReplicaOperations(TensorOperations):
             with training_mode(self.optimizers if self.progress.has_joined else ()):
                 self._sync_new_members(joined, group)
         reducers = [reduction.gradients for reduction in self._reductions]
-        self._compression.set_group(joined, group.members, reducers, self._replica.device)
+        self._codec.set_group(joined, group.members, reducers, self._replica.device)
 
     def _sync_new_members(self, joined: Group, group: m.Group) -> None:
         source = [member.rank for member in group.members].index(group.source)
@@ -196,7 +196,7 @@ class ReplicaOperations(TensorOperations):
 
     def _begin_sum(self, optimizer_index: int) -> None:
         self._begin(optimizer_index)
-        self._compression.on_first_bucket()
+        self._codec.on_first_bucket()
 
     def reduce(self, contribution: Contribution) -> Update:
         group, reduction = self.group, self._reductions[contribution.part]
@@ -218,7 +218,7 @@ class ReplicaOperations(TensorOperations):
             if sum(self.progress.versions) % COMPARE_EVERY == COMPARE_EVERY - 1:
                 edits = self._edits.full_digest()
             is_current = gradients.finish(weight, override)
-            self._compression.on_last_bucket()
+            self._codec.on_last_bucket()
             metadata = StepMetadata(
                 weight=weight,
                 step=steps,
@@ -250,7 +250,7 @@ class ReplicaOperations(TensorOperations):
                 break
         if gradients.decompress([row.weight for row in rows]) and is_on_device:
             sizes = gradients.measure(reads_norm).tolist()
-        self._compression.after_sum(gradients, was_early)
+        self._codec.after_sum(gradients, was_early)
         self._repeats.update(rows)
         if differ(rows, "edits"):  # the workers made different edits
             broadcast_state(group, source := edit_source(rows), self._replica, self.optimizers, buffers=False)
@@ -315,7 +315,7 @@ class ReplicaOperations(TensorOperations):
                     step_optimizer(optimizer)
                 else:
                     norm = self._sharded_step(optimizer_index, *update.limits)
-            self._compression.residuals.commit()
+            self._codec.residuals.commit()
         for buffer, values in update.buffers:
             buffer.copy_(values)
         self.mark_synced()
@@ -348,7 +348,7 @@ class ReplicaOperations(TensorOperations):
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     def stateful(self) -> dict[str, Any]:
-        return {"codec": self._compression} if self._compression.is_used else {}
+        return {"codec": self._codec} if self._codec.is_used else {}
 
     def restore(self, saved: SavedModel) -> None:
         restore_replica(saved, self._replica, self.optimizers, self.archive)

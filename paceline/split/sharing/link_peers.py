@@ -1,0 +1,199 @@
+"""Carry the buckets of a gradient sum over the links between joined machines.
+
+Machines need not have terms for the same leaves, nor get them in the same order. Each bucket therefore describes
+itself, and a *manifest* tells the peers that a machine's terms are final. With leaves a, b and c, one machine's
+messages to a peer may be:
+
+    last backward pass:   bucket {c, b}, bucket {a}
+    one more pass:        bucket {b}                  It replaces the first term of b.
+    `finish`:             manifest: 3 buckets, with terms of a, b and c
+"""
+
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+import torch
+from torch import Tensor
+
+from paceline.codecs import label, parse
+from paceline.errors import ScriptError
+from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, dtype_of, from_bytes
+from paceline.split.link_mesh import LinkMesh
+from paceline.split.sharing.link_meter import LinkMeter
+from paceline.split.sharing.messages import LENGTH_BYTES
+from paceline.split.sharing.sum_check import Samples
+from paceline.sums.peers import Bucket, Tensors, read_bucket
+from paceline.utils.program_line import at_line, program_line
+
+_parse_codec = functools.lru_cache(16)(parse)
+"""Every message names its codec."""
+
+
+class Manifest(msgspec.Struct, array_like=True):
+    """What a machine tells each peer when its terms are final.
+
+    Attributes:
+        passes: The number of backward passes that the sum covers.
+        buckets: The number of buckets for that peer, including those that follow this message.
+        dense: The leaves for which the machine has a dense term.
+        sparse: The leaves for which it has a sparse term.
+        line: The line at which the machine's program needs the sum, for error messages.
+        samples: What the `SumCheck` has noted of its gradients.
+    """
+
+    passes: int
+    buckets: int
+    dense: list[int]
+    sparse: list[int]
+    line: str = ""
+    samples: Samples = {}
+
+
+class LinkPeers:
+    """The `Peers` of joined machines, for one sum after the other. Call `send_manifest` before receiving terms.
+
+    Args:
+        mesh: Its `post` queues a message for a peer, and its `take` waits for one.
+        topic: Names these sums' messages, which keeps them apart from those of other sums.
+
+    Attributes:
+        leaves: Those of the current sum. An arriving tensor goes to its leaf's device.
+        manifests: Those that have arrived for the current sum, by peer.
+        meter: Posts buckets through the mesh, and times them on the links once it is turned on.
+    """
+
+    is_collective = False
+
+    def __init__(self, mesh: LinkMesh, topic: str) -> None:
+        self.leaves: Mapping[int, Tensor] = {}
+        self.manifests: dict[int, Manifest] = {}
+        self.meter = LinkMeter(mesh)
+        self._mesh = mesh
+        self._topic = topic
+        self._manifest_topic = f"the last {topic}"
+        self._sums_topic = f"the summed {topic}"
+        self._passes = 0
+
+    @property
+    def rank(self) -> int:
+        return self._mesh.rank
+
+    @property
+    def size(self) -> int:
+        return self._mesh.size
+
+    # Terms ------------------------------------------------------------------------------------------------------------
+
+    def send_terms(self, by_peer: Mapping[int, Bucket], own: Tensors) -> None:
+        for peer, bucket in by_peer.items():
+            self.meter.post(peer, self._topic, _pack(bucket))
+
+    def send_manifest(self, manifest: Manifest) -> None:
+        self._passes = manifest.passes
+        payload = msgspec.msgpack.encode(manifest)
+        for peer in self._mesh.peers:
+            self._mesh.post(peer, self._manifest_topic, payload)
+
+    def find_manifest(self, peer: int) -> Manifest | None:
+        """Return the peer's manifest for the current sum, or None if it has not arrived. This never waits."""
+        if peer not in self.manifests and self._mesh.has_message(peer, self._manifest_topic):
+            payload = self._mesh.take(peer, self._manifest_topic)
+            self.manifests[peer] = msgspec.msgpack.decode(payload, type=Manifest)
+        return self.manifests.get(peer)
+
+    def receive_terms(self, peer: int) -> Iterator[Tensors]:
+        mesh = self._mesh
+
+        def has_news() -> bool:
+            has_manifest = peer in self.manifests or mesh.has_message(peer, self._manifest_topic)
+            return has_manifest or mesh.has_message(peer, self._topic)
+
+        # Only the manifest says how many buckets there are, so the first loop takes buckets until it has come, and the
+        # second takes the rest. A link keeps its order, so a bucket ahead of the manifest cannot be of the next sum.
+        received = 0
+        while True:
+            mesh.wait(has_news)
+            manifest = self.find_manifest(peer)
+            if manifest is not None:
+                break
+            yield _unpack(mesh.take(peer, self._topic), self.leaves)
+            received += 1
+
+        if manifest.passes != self._passes:
+            mesh.fail_diverged(self._unequal_passes_error(peer, manifest))
+        for _ in range(manifest.buckets - received):
+            yield _unpack(mesh.take(peer, self._topic), self.leaves)
+
+    def _unequal_passes_error(self, peer: int, manifest: Manifest) -> ScriptError:
+        mesh = self._mesh
+        theirs = f"machine {mesh.machines[peer]} reads gradients after {manifest.passes} backward passes"
+        own = f"machine {mesh.machines[mesh.rank]} after {self._passes}"
+        return ScriptError(
+            f"{at_line(theirs, manifest.line)}, and {at_line(own, program_line())}",
+            "read .grad on all machines or on none, and not under `if worker.process_rank == 0`",
+        )
+
+    def final_terms(self, peer: int) -> Manifest:
+        return self.manifests[peer]
+
+    # Summed slices ----------------------------------------------------------------------------------------------------
+
+    def send_sums(self, bucket: Bucket, by_peer: Mapping[int, Tensors]) -> None:
+        payload = _pack(bucket)
+        for peer in by_peer:
+            self._mesh.post(peer, self._sums_topic, payload)
+
+    def receive_sums(self, peer: int) -> Iterator[Tensors]:
+        while True:
+            yield _unpack(self._mesh.take(peer, self._sums_topic), self.leaves)
+
+
+class _Contents(msgspec.Struct, array_like=True):
+    """Describes a bucket's message: the tensors' dtype, their leaves, their lengths, and the codec of the values."""
+
+    dtype: str
+    indices: list[int]
+    lengths: list[int]
+    codec: str | None
+
+
+@torch.no_grad()
+def _pack(bucket: Bucket) -> memoryview:
+    """Copy a bucket into a message, with one transfer from the device.
+
+    The values come first, so that they are aligned. Their description and its length follow.
+    """
+    tensors = list(bucket.tensors.values())
+    codec = None if bucket.codec is None else label(bucket.codec)
+    contents = _Contents(dtype_name(tensors[0].dtype), list(bucket.tensors), list(map(Tensor.numel, tensors)), codec)
+    description = msgspec.msgpack.encode(contents)
+    trailer = description + len(description).to_bytes(LENGTH_BYTES, "little")
+
+    parts = list(bucket.parts)
+    value_bytes = sum(map(Tensor.numel, parts)) * parts[0].itemsize
+    message = torch.empty(value_bytes + len(trailer), dtype=torch.uint8, device="cpu")
+    values = message[:value_bytes].view(parts[0].dtype)
+    if parts[0].is_cpu:
+        torch.cat(parts, out=values)
+    else:
+        values.copy_(torch.cat(parts) if len(parts) > 1 else parts[0])
+    payload = as_bytes(message)
+    payload[value_bytes:] = trailer
+    return payload
+
+
+def _unpack(payload: Bytes, leaves: Mapping[int, Tensor]) -> Tensors:
+    """Return a message's flat tensors, with one transfer to each device of the `leaves`, where they are decoded."""
+    view = memoryview(payload)
+    value_bytes = len(view) - LENGTH_BYTES - int.from_bytes(view[-LENGTH_BYTES:], "little")
+    contents = msgspec.msgpack.decode(view[value_bytes:-LENGTH_BYTES], type=_Contents)
+    raw = from_bytes(view[:value_bytes], torch.uint8, [value_bytes])
+    codec = None if contents.codec is None else _parse_codec(contents.codec)
+
+    def tensors_on(device: torch.device) -> Sequence[Tensor]:
+        return read_bucket(raw.to(device), codec, dtype_of(contents.dtype), contents.lengths)
+
+    devices = {index: leaves[index].device for index in contents.indices if index in leaves}
+    parts = {device: tensors_on(device) for device in set(devices.values())}
+    return {index: parts[devices[index]][at] for at, index in enumerate(contents.indices) if index in devices}

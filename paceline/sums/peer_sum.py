@@ -1,0 +1,279 @@
+"""The gradient sum: a reduce-scatter and an all-gather among peers, exact or with a codec and error feedback.
+
+A *leaf* is a tensor that gets a gradient, usually a parameter, and has the same index on all ranks. A rank's *term* of
+a leaf is its own gradient. Terms are added in the order of the ranks, and a rank that compresses a value goes on with
+the value that its peers decode. All ranks thus get the same bits, whatever the buckets, the timing and the transport.
+"""
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from paceline.codecs import sums
+from paceline.model.tensor_bytes import flat
+from paceline.sums.compression import Compression
+from paceline.sums.peers import Bucket, Peers, Tensors
+from paceline.sums.residuals import Key, Residual
+from paceline.sums.schedule import BucketSchedule, sending_order, slice_count
+from paceline.utils.torch_private import foreach_add, foreach_add_, foreach_copy_, foreach_mul_
+
+WHOLE = 0
+"""Residuals are kept by the number of a term's slice. A term that is not cut is the slice with this number."""
+
+
+class PeerSum:
+    """One rank's part in one sum. Call `send` for each bucket of terms, then `reduce`, and then `gather`.
+
+    The new residuals are proposed only by `gather`, so a sum that is dropped before leaves no trace. For the same
+    reason, a term that is sent again starts from the same residual.
+
+    Args:
+        peers: The transport.
+        leaves: The leaves, which give the gradients' shapes.
+        compression: The codec and its error feedback. Without it, the sum is exact.
+        absent: The leaves whose term is only zeros, because a collective needs one. Their residuals wait.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        leaves: Mapping[int, Tensor],
+        compression: Compression | None = None,
+        absent: Container[int] = (),
+    ) -> None:
+        self._peers = peers
+        self._leaves = leaves
+        self._compression = compression
+        self._absent = absent
+        self._sparse: set[int] = set()
+        """The leaves that are known to have a sparse term. Error feedback would give them rows that no batch used."""
+        self._payloads: list[tuple[list[int], Tensor]] = []
+        """The leaves and the payload of each compressed bucket whose values this rank needs too."""
+        self._new_residuals: dict[Key, Residual] = {}
+        self._totals: Tensors = {}
+        self._slices: dict[int, Tensors] = {}
+        """By rank, the views of `_totals` that it adds up. It is empty if the terms are not cut."""
+        if compression is not None:
+            compression.take_place(peers.rank, peers.size)
+
+    # Buckets ----------------------------------------------------------------------------------------------------------
+
+    def buckets(self, tensors: Mapping[int, Tensor]) -> list[Tensors]:
+        """Divide finished tensors into buckets, so that a peer can work on one while the next travels."""
+        if self._peers.is_collective:  # Its caller takes a sum for each bucket.
+            return self.split_by_format(tensors)
+        schedule = BucketSchedule(tensors.values(), self._peers.size)
+        buckets: list[Tensors] = []
+        current: Tensors = {}
+        for index, tensor in tensors.items():
+            current[index] = tensor
+            if schedule.ends_bucket(tensor):
+                buckets += self.split_by_format(current)
+                current = {}
+        return buckets + self.split_by_format(current)
+
+    def split_by_format(self, tensors: Mapping[int, Tensor]) -> list[Tensors]:
+        """Divide tensors into the fewest buckets, each of which has one dtype, device and codec."""
+        may_compress = self._compression is not None
+        if may_compress:
+            self._sparse.update([index for index, tensor in tensors.items() if tensor.is_sparse])
+        buckets: dict[object, Tensors] = {}
+        for index, tensor in tensors.items():
+            is_compressed = may_compress and self._is_compressed(index)
+            buckets.setdefault((tensor.dtype, tensor.device, is_compressed), {})[index] = tensor
+        return list(buckets.values())
+
+    def _is_compressed(self, index: int) -> bool:
+        if self._compression is None or index in self._sparse:
+            return False
+        return self._compression.applies(index, self._leaves[index])
+
+    # The three steps --------------------------------------------------------------------------------------------------
+
+    def send(self, bucket: Mapping[int, Tensor]) -> None:
+        """Send each peer the slices that it adds up of a bucket's terms. All terms travel as dense tensors."""
+        rank = self._peers.rank
+        size = self._peers.size
+        terms = {index: term.to_dense().reshape(-1) for index, term in bucket.items()}
+        if slice_count(size) == 1:
+            encoded = self._encode(terms, WHOLE, is_own=True)
+            self._peers.send_terms(dict.fromkeys(sending_order(rank, size), encoded), terms)
+            return
+        slices = _cut(terms, size)
+        by_peer = {peer: self._encode(slices[peer], peer, is_own=False) for peer in sending_order(rank, size)}
+        self._peers.send_terms(by_peer, slices[rank])
+
+    def reduce(self, terms: Tensors, shares: Sequence[float] | None = None) -> None:
+        """Wait for the peers' terms, and add them up. If they were cut, start to send this rank's slice of the sum.
+
+        Args:
+            terms: This rank's final terms, as dense tensors. All have been sent, and they may be overwritten.
+            shares: By rank, a factor for its terms. It applies after decoding, so that the residuals have the units of
+                a plain gradient, whatever the batch sizes are.
+        """
+        if self._peers.size == 1:
+            self._totals = terms
+        elif slice_count(self._peers.size) == 1:
+            self._totals = self._add_whole_terms(terms, shares)
+        else:
+            self._totals = self._add_slices(terms, shares)
+            self._send_summed_slices()
+
+    def gather(self) -> Tensors:
+        """Wait for the peers' slices of the sum, and propose the new residuals.
+
+        Returns:
+            The sum of each leaf that has a term on any rank, flat or in its shape. Over a collective transport, the
+            sums are in the memory of the terms, if those are contiguous.
+        """
+        for peer, slices in self._slices.items():
+            if peer != self._peers.rank:
+                self._receive_summed_slices(peer, slices)
+        if self._compression is not None:
+            self._compression.residuals.propose(self._new_residuals)
+        return self._totals
+
+    # Adding -----------------------------------------------------------------------------------------------------------
+
+    def _add_whole_terms(self, terms: Tensors, shares: Sequence[float] | None) -> Tensors:
+        """Add the only peer's buckets as they arrive. Swapping two operands changes no bit, so both ranks agree."""
+        rank = self._peers.rank
+        peer = 1 - rank
+        self._round_as_sent(terms)
+        _weigh(terms, shares, rank)
+        totals: Tensors = {}
+        for bucket in self._receive_terms(peer, shares):
+            common = [index for index in bucket if index in terms]
+            if common:
+                own = [terms[index] for index in common]
+                theirs = [bucket.pop(index).view_as(terms[index]) for index in common]
+                if self._peers.is_collective:
+                    foreach_add_(own, theirs)
+                else:  # The peer may replace a term, and this rank's is then needed again.
+                    own = foreach_add(own, theirs)
+                totals.update(zip(common, own, strict=True))
+            # Only the peer has a term for the remaining leaves. It is copied, because it is a view of the message.
+            for index, term in bucket.items():
+                totals[index] = term.clone()
+        # Where the peer has no term, this rank's term is the sum.
+        return terms | self._only_final(peer, totals)
+
+    def _add_slices(self, terms: Tensors, shares: Sequence[float] | None) -> Tensors:
+        """Return a flat tensor for each leaf that has a term anywhere. Only this rank's slice of it is the sum.
+
+        If three ranks have the terms [1, 2, 3], [10, 20, 30] and [100, 200, 300], rank 1 returns [10, 222, 30].
+        `gather` then overwrites the other two slices.
+        """
+        own_rank = self._peers.rank
+        size = self._peers.size
+        totals = {index: flat(term) for index, term in terms.items()}
+
+        # A fixed order of additions makes the last bits independent of which message arrives first.
+        summed: Tensors = {}
+        for rank in range(size):
+            if rank == own_rank:
+                slices = {index: total.tensor_split(size)[rank] for index, total in totals.items()}
+                _weigh(slices, shares, rank)
+            else:
+                slices = self._receive_slices(rank, shares)
+            common = [index for index in slices if index in summed]
+            if common:
+                foreach_add_([summed[index] for index in common], [slices[index] for index in common])
+            summed = slices | summed  # A leaf that has no sum yet starts it with this slice.
+
+        for index in summed:
+            if index not in totals:  # Only other ranks have a term.
+                totals[index] = summed[index].new_empty(self._leaves[index].numel())
+        self._slices = _cut(totals, size)
+        _copy(summed, self._slices[own_rank])
+        return totals
+
+    def _receive_slices(self, peer: int, shares: Sequence[float] | None) -> Tensors:
+        """Wait for all of a peer's buckets, and return this rank's slice of each of its final terms."""
+        latest: Tensors = {}
+        for bucket in self._receive_terms(peer, shares):
+            latest.update(bucket)
+        return self._only_final(peer, latest)
+
+    def _receive_terms(self, peer: int, shares: Sequence[float] | None) -> Iterator[Tensors]:
+        for bucket in self._peers.receive_terms(peer):
+            _weigh(bucket, shares, peer)
+            yield bucket
+
+    def _only_final(self, peer: int, received: Tensors) -> Tensors:
+        final = self._peers.final_terms(peer)
+        self._sparse.update(final.sparse)
+        return {index: received[index] for index in (*final.dense, *final.sparse)}
+
+    def _send_summed_slices(self) -> None:
+        """This rank's term of its own slice was never compressed, so the residual of that slice is that of the sum."""
+        rank = self._peers.rank
+        own = self._slices[rank]
+        peers = sending_order(rank, self._peers.size)
+        for bucket in self.buckets(own):
+            by_peer = {peer: {index: self._slices[peer][index] for index in bucket} for peer in peers}
+            self._peers.send_sums(self._encode(bucket, rank, is_own=True), by_peer)
+        self._round_as_sent(own)
+
+    def _receive_summed_slices(self, peer: int, slices: Tensors) -> None:
+        # Every rank has the same leaves by now, so their number tells when a peer's slices are complete.
+        buckets = self._peers.receive_sums(peer)
+        missing = len(slices)
+        while missing:
+            bucket = next(buckets)
+            _copy(bucket, slices)
+            missing -= len(bucket)
+
+    # Compression ------------------------------------------------------------------------------------------------------
+
+    def _encode(self, tensors: Tensors, part: int, is_own: bool) -> Bucket:
+        """Compress one slice of a bucket together with its residuals, if the codec applies.
+
+        Args:
+            part: The number of the slice.
+            is_own: Whether this rank uses these values too, after `_round_as_sent`.
+        """
+        values = list(tensors.values())
+        compression = self._compression
+        if compression is None or not self._is_compressed(next(iter(tensors))):
+            return Bucket(tensors, values, None)
+        keys = [None if index in self._absent else (index, part) for index in tensors]
+        with torch.no_grad():
+            carried, source_norms = compression.residuals.carry(keys, values)
+            payload, left = sums.encode_terms(compression.codec, values, carried)
+        for key, residual in zip(keys, map(Residual, left, source_norms), strict=True):
+            if key is not None:
+                self._new_residuals[key] = residual
+        if is_own:
+            self._payloads.append((list(tensors), payload))
+        return Bucket(tensors, [payload], compression.codec)
+
+    def _round_as_sent(self, tensors: Tensors) -> None:
+        """Give this rank's tensors the values that its peers decode. A later bucket replaces an earlier one."""
+        for indices, payload in self._payloads:
+            assert self._compression is not None
+            sums.decode_terms(self._compression.codec, payload, [tensors[index] for index in indices])
+
+
+def _cut(tensors: Tensors, size: int) -> dict[int, Tensors]:
+    """Return each rank's slices of flat tensors."""
+    by_leaf = {index: tensor.tensor_split(size) for index, tensor in tensors.items()}
+    return {rank: {index: slices[rank] for index, slices in by_leaf.items()} for rank in range(size)}
+
+
+def _weigh(tensors: Tensors, shares: Sequence[float] | None, rank: int) -> None:
+    """Apply a rank's share. Some devices would fuse it into `add_(values, alpha=share)`, and round differently."""
+    if shares is None:
+        return
+    values = list(tensors.values())
+    if values[0].is_cpu:  # There, `foreach_mul_` would round the factor to the tensors' dtype.
+        for each in values:
+            each.mul_(shares[rank])
+    else:
+        foreach_mul_(values, shares[rank])
+
+
+def _copy(sources: Tensors, targets: Tensors) -> None:
+    if sources:
+        foreach_copy_([targets[index] for index in sources], list(sources.values()))

@@ -1,0 +1,59 @@
+"""Decide who adds which part of a gradient, in which order the peers are served, and where the buckets end."""
+
+from collections.abc import Iterable
+
+from torch import Tensor
+
+MIN_BUCKET_BYTES = 64 << 10
+"""Each peer gets at least so much of a bucket."""
+
+MAX_BUCKET_BYTES = 2**25
+"""A bucket ends at this size at the latest, which limits the memory for joining its tensors."""
+
+BUCKET_ENDS = tuple(end / 64 for end in (1, 2, 4, 8, 16, 24, 32, 40, 47, 52, 56, 59, 61, 62, 63, 64))
+"""The shares of all gradient bytes at which a bucket ends. Each bucket waits for the device once, so there are few.
+The first ones are small so that the link starts early, and the last ones so that little remains after the pass."""
+
+
+def slice_count(size: int) -> int:
+    """Return the number of slices into which so many ranks cut each term.
+
+    Each of N ranks adds one slice of all terms, and sends that sum to the others. It thus sends and receives
+    2 (N - 1) / N gradients, as in a ring, but in two latencies. Two ranks swap whole terms, which saves the second.
+
+    >>> slice_count(2), slice_count(8)
+    (1, 8)
+    """
+    return size if size > 2 else 1
+
+
+def sending_order(rank: int, size: int) -> list[int]:
+    """Return a rank's peers. Each rank starts with another one, so that all links are in use.
+
+    >>> sending_order(1, 4)
+    [2, 3, 0]
+    """
+    return [(rank + offset) % size for offset in range(1, size)]
+
+
+class BucketSchedule:
+    """Decides where the buckets of `size` ranks end, while the gradients of `tensors` arise in any order."""
+
+    def __init__(self, tensors: Iterable[Tensor], size: int) -> None:
+        total_bytes = sum([each.numel() * each.itemsize for each in tensors])
+        self._ends = [share * total_bytes for share in BUCKET_ENDS]
+        self._min_bytes = MIN_BUCKET_BYTES * slice_count(size)
+        self._seen_bytes = 0
+        self._end = self._next_end()
+
+    def ends_bucket(self, gradient: Tensor) -> bool:
+        """Count a gradient, and return whether it is the last of its bucket."""
+        self._seen_bytes += gradient.numel() * gradient.itemsize
+        if self._seen_bytes < self._end:
+            return False
+        self._end = self._next_end()
+        return True
+
+    def _next_end(self) -> float:
+        planned = [end for end in self._ends if end >= self._seen_bytes + self._min_bytes]
+        return min([*planned, self._seen_bytes + MAX_BUCKET_BYTES])
