@@ -1,1 +1,12 @@
-"""The gradient sum between machines, with its buckets, codecs and error feedback."""
+"""The one gradient sum of `machines`, `--ddp` and the workers' all-reduce, with its buckets and its error feedback.
+
+Read the modules in this order:
+
+1. `peer_sum.py` is the sum: it encodes, sends and adds buckets. `schedule.py` says who adds which slice, and where the
+   buckets end. `peers.py` is the transport that it needs.
+2. `compression.py` is the state that lasts between sums and goes into checkpoints: the codec, and `residuals.py`.
+   The codecs themselves are in `paceline.codecs`, whose `sums.py` applies one to a bucket.
+3. `group_sum.py` is the transport over the collectives of a `group.py`, for workers and DDP. That of machines is
+   `split/sharing/link_peers.py`. Without a codec, a group uses its own all-reduce, which may be NCCL's or shared memory.
+4. `auto_codec.py` is the rule of `codec = "auto"`. `codec_choice.py` applies it to a group, with `link_times.py`.
+"""

@@ -52,6 +52,7 @@ class AutoCodec:
     Attributes:
         codec: The codec for the next step.
         step_s_by_codec: The latest prediction of a step under each codec.
+        bucket_bytes: If the buckets are large, as DDP's are, their uncompressed sizes in the order of sending.
     """
 
     def __init__(self, sent_bytes: Mapping[str, float], overlaps_exact_sums: bool = False) -> None:
@@ -59,6 +60,7 @@ class AutoCodec:
         self._overlaps_exact_sums = overlaps_exact_sums
         self.codec = "none"
         self.step_s_by_codec: dict[str, float] = {}
+        self.bucket_bytes: Sequence[int] = ()
         self.steps = 0
         self._recent = deque[Sequence[SumTimes]](maxlen=WINDOW_STEPS)
 
@@ -97,15 +99,27 @@ class AutoCodec:
             slices_s = terms_s if len(by_member) > 2 else 0.0
             late_s = 0.0 if codec == "none" and self._overlaps_exact_sums else slices_s
             early_s = terms_s + slices_s - late_s
-            step_s = late_s + max(each.compute_s + self.exposed_s(early_s, each.overlap_s) for each in by_member)
+            step_s = late_s + max(each.compute_s + self._exposed_s(early_s, each.overlap_s) for each in by_member)
             if nbytes < exact_bytes:
                 step_s += sums * exact_bytes * CODING_S_PER_BYTE
             found[codec] = step_s
         return found
 
-    def exposed_s(self, early_s: float, overlap_s: float) -> float:
+    def _exposed_s(self, early_s: float, overlap_s: float) -> float:
         """Return how long the traffic that begins during the backward pass outlasts it. It takes `early_s` in all."""
-        return max(0.0, early_s - overlap_s)
+        total = sum(self.bucket_bytes)
+        if self.steps <= 1 or not total:  # DDP rebuilds its buckets after the first step.
+            return max(0.0, early_s - overlap_s)
+        # A bucket cannot leave before its last gradient is ready. The overlap lasts from the first bucket to the last,
+        # and gradients are taken to appear at an even rate.
+        overlap_s_per_byte = overlap_s / max(total - self.bucket_bytes[0], 1)
+        longest_s = 0.0
+        later = 0
+        for nbytes in reversed(self.bucket_bytes):
+            # This bucket and the later ones travel while the later ones are computed.
+            longest_s = max(longest_s, early_s * (nbytes + later) / total - overlap_s_per_byte * later)
+            later += nbytes
+        return longest_s
 
 
 def describe(codec: str) -> str:

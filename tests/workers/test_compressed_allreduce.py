@@ -15,7 +15,7 @@ from paceline.codecs import REGISTRY, sums
 from paceline.config import combinations
 from paceline.errors import JobError, NonFiniteError
 from paceline.run.launcher.threads import launch_threads
-from paceline.sums import codec_choice, link_times
+from paceline.sums import link_times
 from paceline.sums.link_times import StepTimes
 from paceline.workers.allreduce import compression, gradients
 from paceline.workers.groups import regrouping
@@ -179,7 +179,7 @@ def pretend_link(monkeypatch: pytest.MonkeyPatch, exact_s: list[float]) -> list[
     notices: list[str] = []
     monkeypatch.setattr(link_times.StepTimer, "read", read)
     monkeypatch.setattr(compression, "_spans_hosts", lambda members: True)
-    monkeypatch.setattr(codec_choice, "notice", notices.append)
+    monkeypatch.setattr(compression, "notice", notices.append)
     return notices
 
 

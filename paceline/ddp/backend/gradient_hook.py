@@ -18,12 +18,14 @@ from paceline.codecs import REGISTRY, parse, sums
 from paceline.config import values
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
-from paceline.ddp.backend.bucket_codec_choice import BucketCodecChoice
 from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
 from paceline.ddp.backend.step_watcher import StepWatcher
 from paceline.errors import JobError, ModelError
+from paceline.sums.codec_choice import CodecChoice
 from paceline.sums.compression import Compression
 from paceline.utils.torch_private import is_in_backward, unlist_communication_hook
+
+logger = logging.getLogger(__name__)
 
 CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'
 
@@ -115,10 +117,11 @@ class GradientHook:
         gradients = _dense_parameters(model)
         self._sent_bytes: dict[str, int] = {name: sums.sent_bytes(name, gradients) for name in AUTO_CODECS}
         self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
-        self._choice: BucketCodecChoice | None = None
+        self._choice: CodecChoice | None = None
         is_alone = self._process_group.size() == 1
         if codec in AUTOMATIC_CODECS and not is_alone:
-            self._choice = BucketCodecChoice(self._timing_group, self._sent_bytes, logging.getLogger(__name__))
+            # A change is logged and not printed, because the terminal belongs to the script.
+            self._choice = CodecChoice(self._timing_group, model.device, self._sent_bytes, logger.info)
         self._compression.use("none" if codec in AUTOMATIC_CODECS or is_alone else codec)
 
     def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -141,7 +144,8 @@ class GradientHook:
         if bucket.is_last():
             if self._choice is not None:
                 self._choice.timer.on_last_bucket()
-                self._choice.set_buckets([each.buffer.nbytes for each in self._in_flight if not each.buffer.is_sparse])
+                dense = [each.buffer for each in self._in_flight if not each.buffer.is_sparse]
+                self._choice.rule.bucket_bytes = [each.nbytes for each in dense]
             self._complete(self._in_flight)
             self._in_flight = []
             if self._choice is not None:
@@ -197,12 +201,11 @@ class GradientHook:
         dist.all_reduce(training, group=self._process_group)
         return self._process_group.size() / training[0]
 
-    def _choose_codec(self, choice: BucketCodecChoice) -> None:
+    def _choose_codec(self, choice: CodecChoice) -> None:
         self._timing_group.finish()
-        choice.after_sum(choice.timer.read(self._sent_bytes[self._compression.name], was_early=True))
-        choice.timer.restart()
-        if choice.codec != self._compression.name:
-            self._compression.use(choice.codec)
+        choice.after_sum(self._sent_bytes[self._compression.name], was_early=True)
+        if choice.rule.codec != self._compression.name:
+            self._compression.use(choice.rule.codec)
 
 
 def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:

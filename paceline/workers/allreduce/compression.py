@@ -39,6 +39,7 @@ class JobCodec:
         self._reducers: Sequence[GradientReducer] = ()
         self._choice: CodecChoice | None = None
         self._has_hinted = False
+        self._rank = 0
 
     @property
     def is_used(self) -> bool:
@@ -64,8 +65,9 @@ class JobCodec:
     ) -> None:
         """Begin anew in a group. `adaptive` returns to exact sums, because the new members' links are unknown."""
         codec = self._codec
-        if self._choice is not None and self._choice.codec != "none" and group.rank == 0:
+        if self._choice is not None and not self._compression.is_exact and group.rank == 0:
             notice("codec: the gradient sum is exact again, until the link of the new group is measured")
+        self._rank = group.rank
         self._reducers = reducers
         self._choice = None
         if not self._can_compress or group.size == 1:
@@ -79,7 +81,7 @@ class JobCodec:
                 name: fmean(each.sent_bytes(name) for each in reducers) for name in AUTO_CODECS
             }
             hint_flags = "" if codec == "adaptive" else self._hint_flags()
-            self._choice = CodecChoice(cast(PeerGroup, group), device, sent_bytes, hint_flags)
+            self._choice = CodecChoice(cast(PeerGroup, group), device, sent_bytes, notice, hint_flags)
             if codec == "adaptive":
                 self._use("none")
 
@@ -112,18 +114,16 @@ class JobCodec:
         """Set the codec of the next step. `was_early` tells if the backward pass sent buckets. Raises GroupBroken."""
         if (choice := self._choice) is None:
             return
-        codec = choice.codec
-        choice.after_sum(choice.timer.read(reducer.sent_bytes(codec), was_early))
-        choice.timer.restart()
+        choice.after_sum(reducer.sent_bytes(self._compression.name), was_early)
         if choice.is_finished:
             self._choice = None
-            if choice.hint and not self._has_hinted:
-                choice.say(choice.hint)
-                self._has_hinted = True
-        if choice.codec != codec:
-            self._use(choice.codec)
-        if choice.codec == "none":
-            self.residuals.clear()  # They would be stale by the next compressed step.
+            if choice.hint and self._rank == 0 and not self._has_hinted:
+                notice(choice.hint)
+            self._has_hinted |= bool(choice.hint)
+        if choice.rule.codec != self._compression.name:
+            self._use(choice.rule.codec)
+        elif self._compression.is_exact:
+            self.residuals.clear()  # Those of a checkpoint would be stale by the next compressed step.
 
     # Checkpoints ------------------------------------------------------------------------------------------------------
 

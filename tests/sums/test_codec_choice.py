@@ -1,6 +1,5 @@
 """The automatic codec of DDP's hook, on a simulated link whose probe is misleading."""
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 from unittest import mock
@@ -10,7 +9,7 @@ import torch
 
 from paceline.codecs import sums
 from paceline.costs.codecs import AUTO_CODECS
-from paceline.ddp.backend.bucket_codec_choice import BucketCodecChoice
+from paceline.sums.codec_choice import CodecChoice
 from paceline.sums.link_times import LinkProbe, StepTimes
 
 COMPUTE_S = 1.76
@@ -36,13 +35,13 @@ def step_times(codec: str, shares: Sequence[float], bits_per_s: float) -> StepTi
 def codecs_of(buckets: int, rates: Sequence[float], probe_error: float = 1.0) -> list[str]:
     """Return the codec after each step, whose link has the given bits per second."""
     group: Any = mock.Mock(rank=0, size=2, device=torch.device("cpu"), receiving_s=lambda: None)
-    choice = BucketCodecChoice(group, SENT_BYTES, logging.getLogger(__name__))
-    choice.set_buckets([SENT_BYTES["none"] // buckets] * buckets)
+    choice = CodecChoice(group, group.device, SENT_BYTES, announce=print)
+    choice.rule.bucket_bytes = [SENT_BYTES["none"] // buckets] * buckets
     found = []
     for bits_per_s in rates:
         with mock.patch.object(LinkProbe, "_measure", return_value=probe_error * 8 / bits_per_s):
-            choice._conclude([step_times(choice.codec, [1 / buckets] * buckets, bits_per_s)] * 2)
-        found.append(choice.codec)
+            choice._conclude([step_times(choice.rule.codec, [1 / buckets] * buckets, bits_per_s)] * 2)
+        found.append(choice.rule.codec)
     return found
 
 
