@@ -3,11 +3,20 @@
 from typing import Any
 
 from paceline.codecs.core import REGISTRY, parse
-from paceline.codecs.sums import can_sum
 from paceline.config import backends
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import JobError
 from paceline.links.collectives import gossip_graphs
+
+
+SUM_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit", "1bit" or "half"'
+
+
+def check_can_sum(name: str, setting: str = "", other_fix: str = "") -> None:
+    """Raise JobError unless the codec with this name can compress the gradient sum that a `setting` asks for."""
+    codec = parse(name)
+    if not (codec.can_sum and codec.exact):
+        raise JobError(f'codec = "{name}"{setting} cannot compress a sum of gradients', SUM_FIX + other_fix)
 
 
 def check(job: Any) -> None:
@@ -18,10 +27,10 @@ def check(job: Any) -> None:
     if not down.exact:
         what = f'codec_down = "{job.codec_down}": its decoding is not bitwise identical on all machines'
         raise JobError(what, 'use "int8" or "int4"')
-    if (job.is_pooled or job.ddp) and job.has_fixed_codec and not can_sum(codec):
-        other = "ddp" if job.ddp else f"machines = {job.machines}"
-        what = f'codec = "{job.codec}" with {other}: it cannot compress a sum of gradients'
-        raise JobError(what, 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"')
+    if job.is_pooled or job.ddp:
+        check_can_sum(job.codec, " with ddp" if job.ddp else f" with machines = {job.machines}")
+    elif isinstance(job.exchange, backends.AllReduce):
+        check_can_sum(job.codec, f' with via = "{job.via}"', '; or use via = "servers", which can be colocated')
     if isinstance(job.exchange, backends.Gossip) and job.codec not in ("none", "auto"):
         what = f'codec = "{job.codec}" with via = "{job.via}"'
         if not job.has_fixed_codec:

@@ -36,7 +36,7 @@ class Codec:
     1. Write a frozen dataclass that inherits from `Codec`, sets `kind`, and is decorated with `register`. Its fields
        are its settings, in the order of the short form `kind:first,second`.
     2. Implement `nbytes`, `encode` and `decode`. Compress each `block` of elements independently of the others.
-    3. Import its module in `paceline/codecs/__init__.py`, so that the launcher, servers and workers all know it.
+    3. Save it in `paceline/codecs/`, whose modules every process imports. All modes then accept it.
 
     One instance serves all tensors, so keep per-tensor state in the `own` value of `encode`. A tensor is sent
     uncompressed if the codec would not shrink it. So are vectors shorter than a block, such as biases and norm weights,
@@ -53,6 +53,9 @@ class Codec:
     """The error of a single message is large. Gossip rejects such codecs."""
     exact: ClassVar[bool] = True
     """Decoding is bitwise identical on all machines, which `codec_down` and gossip require."""
+    can_sum: ClassVar[bool] = True
+    """It can compress the gradient sum of `paceline.sums`, which gives it a bucket of tensors on their own device, and
+    keeps no `own` state. That needs `exact`. Sparse and low-rank terms would grow when they are added."""
     block: ClassVar[int] = BLOCK
     """Tensors may be split at multiples of this many elements."""
 
@@ -66,7 +69,7 @@ class Codec:
         """Compress `values + error`.
 
         Args:
-            values: The flat CPU tensor to send. It must not be modified.
+            values: The flat tensor to send. It must not be modified, except as `left`, which may be the same tensor.
             error: The residual of the previous call, or None. It must not be modified.
             left: Receives the new residual: the input minus its decoded value. Without `feedback`, do not write to it.
             form: The size of `values`.

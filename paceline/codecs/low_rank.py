@@ -25,6 +25,7 @@ class PowerSGD(Codec):
     rank: int = 4
     kind: ClassVar[str] = "powersgd"
     exact: ClassVar[bool] = False
+    can_sum: ClassVar[bool] = False
     block: ClassVar[int] = WHOLE_TENSORS
 
     def __post_init__(self) -> None:

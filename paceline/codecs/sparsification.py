@@ -20,6 +20,7 @@ class Sparse(Codec):
 
     share: float
     rough: ClassVar[bool] = True
+    can_sum: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         if not 0 < self.share <= 1:
@@ -138,6 +139,7 @@ class SparseTwoBit(Codec):
     decay: float = 0.95
     kind: ClassVar[str] = "sparse"
     rough: ClassVar[bool] = True
+    can_sum: ClassVar[bool] = False
     size: ClassVar[int] = 4096
     stride: ClassVar[int] = 64
     """One element in this many is sent, as 16 bits: its index, then its magnitude's number and its sign."""

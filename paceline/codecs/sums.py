@@ -20,11 +20,6 @@ RESIDUAL_DTYPE = torch.bfloat16
 """It has the range of float32, and rounds a residual by far less than a codec rounds the gradient."""
 
 
-def can_sum(codec: Codec) -> bool:
-    """Return whether a codec can compress a gradient sum. Sparse and low-rank terms would grow when they are added."""
-    return isinstance(codec, Blockwise | Half)
-
-
 def compresses(codec: Codec, tensor: Tensor) -> bool:
     """Return whether a codec applies to a gradient. Short vectors, such as biases, and complex values stay exact."""
     dtype = str(tensor.dtype).removeprefix("torch.")
@@ -86,11 +81,13 @@ def encode(codec: Codec, values: Tensor) -> Tensor:
     """
     if isinstance(codec, Half):  # Its own `encode` clamps, which would hide an overflow from a loss scaler.
         parts = [values.to(DTYPES[codec.dtype])]
-        values.sub_(parts[0])
     else:
         parts, _ = codec.encode(values, None, values, Form(len(values)), None)
+    payload = torch.cat([part.view(torch.uint8) for part in parts])
+    if not codec.feedback:  # It has left no residual, but a sum always keeps one.
+        values.sub_(decode(codec, payload, len(values)))
     values.nan_to_num_(0.0, 0.0, 0.0)
-    return torch.cat([part.view(torch.uint8) for part in parts])
+    return payload
 
 
 def decode(codec: Codec, payload: Tensor, numel: int) -> Tensor:

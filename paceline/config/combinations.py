@@ -38,9 +38,6 @@ AUTOMATIC_CODECS = ("auto", "adaptive")
 """The values of `codec` that leave the choice to the run. They mean the same among the machines of a run's only worker.
 Between workers, "auto" keeps its released meaning: servers choose once between none and int8, and all else is exact."""
 
-SUM_CODECS = ("int16", "8bit", "int8", "int4", "int2", "sign", "half")
-"""The kinds for which `codecs.sums.can_sum` holds. This layer cannot import the codecs."""
-
 
 def _compresses_shards(job: Any) -> bool:
     """Return whether each rank of a split worker would compress its own shards. With local steps, the leader sends."""
@@ -82,9 +79,6 @@ FEATURES = {
     "compression": Feature(_CODEC, lambda j: j.has_fixed_codec),
     "automatic compression": Feature(_CODEC, lambda j: j.codec in AUTOMATIC_CODECS),
     "codecs other than int8": Feature(_CODEC, lambda j: j.codec not in ("none", "int8")),
-    "sparse and low-rank codecs": Feature(
-        _CODEC, lambda j: j.has_fixed_codec and j.codec.partition(":")[0] not in SUM_CODECS
-    ),
     "compression between split workers": Feature(_CODEC, _compresses_shards),
     "compressed weights": Feature('codec_down = "{j.codec_down}"', lambda j: j.codec_down != "none"),
     "full overlap": Feature('overlap = "full"', lambda j: j.overlap == "full"),
@@ -221,10 +215,6 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "all-reduce": {
         "policies other than bsp": ("it is always synchronous", f"leave `when` out, or {_USE_SERVERS}"),
-        "sparse and low-rank codecs": (
-            "their terms grow when they are added",
-            f"use adaptive, 16bit, 8bit, 4bit, 2bit, 1bit or half; or {_USE_SERVERS}, which can be colocated",
-        ),
         "compression between split workers": (
             "ranks would round the weights that they share differently",
             f"remove codec, add local steps with `every`, or {_USE_SERVERS}",

@@ -253,8 +253,8 @@ def test_a_probe_is_repeated_when_the_wait_changes(monkeypatch: pytest.MonkeyPat
 
 
 def test_settings_that_cannot_be_compressed_are_refused() -> None:
-    assert set(combinations.SUM_CODECS) == {kind for kind, cls in REGISTRY.items() if sums.can_sum(cls())}
-    with pytest.raises(JobError, match="sparse and low-rank codecs"):
+    assert {kind for kind, cls in REGISTRY.items() if not cls.can_sum} == {"topk", "randk", "sparse", "powersgd"}
+    with pytest.raises(JobError, match=r'cannot compress a sum.*via = "servers"'):
         jobs.job(via="allreduce", codec="powersgd:2")
     with pytest.raises(JobError, match="do not measure their links"):
         jobs.job(via="gossip:ring", codec="adaptive")

@@ -14,7 +14,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from paceline.codecs import REGISTRY, parse, sums
+from paceline.codecs import REGISTRY, sums
+from paceline.codecs.compatibility import SUM_FIX, check_can_sum
 from paceline.config import values
 from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
@@ -27,7 +28,6 @@ from paceline.utils.torch_private import is_in_backward, unlist_communication_ho
 
 logger = logging.getLogger(__name__)
 
-CODEC_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit" or "1bit"'
 
 
 def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> None:
@@ -72,10 +72,9 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
 def _canonical_codec(codec: str) -> str:
     """Return the name that `parse` knows, for any spelling of a job's `codec`. Raises JobError."""
     if not isinstance(codec, str):
-        raise JobError(f"codec = {codec!r} is not a string", CODEC_FIX)
+        raise JobError(f"codec = {codec!r} is not a string", SUM_FIX)
     name = values.short_form(codec, REGISTRY, values.SYNONYMS["codec"])
-    if name != "none" and not sums.can_sum(parse(name)):
-        raise JobError(f'codec = "{codec}" cannot compress a sum of gradients', CODEC_FIX)
+    check_can_sum(name)
     return name
 
 
