@@ -14,7 +14,6 @@ from typing import Any, Literal
 from paceline.config import parallel as parallelism
 from paceline.config import presets, server_placement, validation, values
 from paceline.config.backends import Machines, Via, parse
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.config.local_sgd import Every
 from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers, to_plain
@@ -146,13 +145,13 @@ class Job:
     process gets a network namespace, which needs root and iproute2. Without them, only the bandwidth of each connection
     is limited. With `machines`, it applies to the links between them, and needs no root."""
     codec: str = "none"
-    """Compression for gradients and model deltas. "adaptive" takes the most bits that hide the link, from exact down to
-    2. So does "auto" between `machines`; with parameter servers, it takes "int8" if the link is slow at the start.
-    "16bit", "8bit", "4bit", "2bit" and "1bit" fix the bits. Parameter servers also take "topk:1%", "randk:1%", "sparse"
-    and "powersgd:4". Between `machines` that may form a pipeline, "int8" compresses only its activations."""
+    """Compression for gradients and model deltas. "auto" takes the most bits that hide the link, from exact down to 2.
+    "16bit", "8bit", "4bit", "2bit" and "1bit" fix the bits. "auto" and "8bit", which is "int8", also cover the
+    activations of a pipeline of `machines`. Parameter servers also take "topk:1%", "randk:1%", "sparse" and
+    "powersgd:4"."""
     codec_down: str = "none"
     """Compression for the weight updates that servers send back. Workers then compute with approximate weights, and
-    save those at the end. Without it, codec = "adaptive" chooses it too."""
+    save those at the end. Without it, codec = "auto" chooses it too."""
     lanes: int = 1
     """The number of parallel TCP connections between a worker and a server, for links that one cannot fill."""
     overlap: Literal["none", "push", "full"] = "push"
@@ -343,16 +342,13 @@ class Job:
     @property
     def has_fixed_codec(self) -> bool:
         """Whether `codec` names a compression, and does not leave the choice to the run."""
-        return self.codec not in ("none", *AUTOMATIC_CODECS)
+        return self.codec not in ("none", "auto")
 
     @property
     def sum_codec(self) -> str:
         """The codec of the gradient sum among the machines of a run's only worker. It may be "none" or "auto"."""
-        may_form_pipeline = not (self.parallel.shares or self.parallel.turns)
-        is_for_activations = self.codec == "int8" and may_form_pipeline
-        if not self.is_pooled or is_for_activations:
-            return "none"
-        return "auto" if self.codec in AUTOMATIC_CODECS else self.codec
+        may_hold_whole_model = self.parallel.automatic or self.parallel.shares or self.parallel.turns
+        return self.codec if self.is_pooled and may_hold_whole_model else "none"
 
     @property
     def is_open(self) -> bool:

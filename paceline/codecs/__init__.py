@@ -7,7 +7,7 @@ from paceline.codecs.compatibility import check
 from paceline.codecs.core import REGISTRY, Codec, Form, Plain, label, parse, share
 from paceline.codecs.half import Half
 from paceline.codecs.low_rank import PowerSGD
-from paceline.codecs.quantization import EightBit, Int2, Int4, Int8, Int16, Sign
+from paceline.codecs.quantization import Int2, Int4, Int8, Int16, Sign
 from paceline.codecs.sparsification import RandK, SparseTwoBit, TopK
 
 # A codec registers itself when its module is imported, so a new one needs no line here.
@@ -17,7 +17,6 @@ for _module in pkgutil.iter_modules(__path__):
 __all__ = [
     "REGISTRY",
     "Codec",
-    "EightBit",
     "Form",
     "Half",
     "Int2",

@@ -4,7 +4,6 @@ from typing import Any
 
 from paceline.codecs.core import REGISTRY, parse
 from paceline.config import backends
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import JobError
 from paceline.links.collectives import gossip_graphs
 
@@ -22,8 +21,8 @@ def check_can_sum(name: str, setting: str = "", other_fix: str = "") -> None:
 def check(job: Any) -> None:
     """Raise JobError if a codec is unknown, or is not exact enough for its use."""
     codec, down = parse(job.codec), parse(job.codec_down)
-    if job.codec_down in AUTOMATIC_CODECS:
-        raise JobError(f'codec_down = "{job.codec_down}"', 'name a codec, such as "int8"')
+    if job.codec_down == "auto":
+        raise JobError('codec_down = "auto"', 'name a codec, such as "int8"')
     if not down.exact:
         what = f'codec_down = "{job.codec_down}": its decoding is not bitwise identical on all machines'
         raise JobError(what, 'use "int8" or "int4"')
@@ -31,7 +30,7 @@ def check(job: Any) -> None:
         check_can_sum(job.codec, " with ddp" if job.ddp else f" with machines = {job.machines}")
     elif isinstance(job.exchange, backends.AllReduce):
         check_can_sum(job.codec, f' with via = "{job.via}"', '; or use via = "servers", which can be colocated')
-    if isinstance(job.exchange, backends.Gossip) and job.codec not in ("none", "auto"):
+    if isinstance(job.exchange, backends.Gossip) and job.codec != "none":
         what = f'codec = "{job.codec}" with via = "{job.via}"'
         if not job.has_fixed_codec:
             raise JobError(f"{what}: neighbours do not measure their links", 'use "int8", or remove codec')

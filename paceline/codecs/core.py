@@ -9,7 +9,6 @@ from typing import Any, ClassVar, NamedTuple, get_type_hints
 import msgspec
 from torch import Tensor
 
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.units import Share
 from paceline.errors import JobError, nearest
 
@@ -119,9 +118,9 @@ class Plain(Codec):
 REGISTRY: dict[str, type[Codec]] = {Plain.kind: Plain}
 
 AUTO = "int8"
-"""What an automatic codec means where no bits are chosen. It has the least error of the codecs that save much."""
+"""Stands for the choices of "auto" where only their properties matter, such as the size of a block."""
 
-USUAL_NAMES = (*AUTOMATIC_CODECS, "16bit", "8bit", "4bit", "2bit", "1bit")
+USUAL_NAMES = ("auto", "16bit", "8bit", "4bit", "2bit", "1bit")
 """The values of a job's `codec` that an error suggests first."""
 
 
@@ -146,9 +145,10 @@ def parse(text: str) -> Codec:
     >>> parse("topk:1%")
     TopK(share=0.01, values='fp32')
     """
-    kind, _, rest = (AUTO if text in AUTOMATIC_CODECS else text).partition(":")
+    kind, _, rest = (AUTO if text == "auto" else text).partition(":")
     if kind not in REGISTRY:
-        raise JobError(f"codec = {text!r}", nearest(kind, list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))))
+        meant = "auto" if kind == "adaptive" else kind  # They mean the same, but are not spelt alike.
+        raise JobError(f"codec = {text!r}", nearest(meant, list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))))
     cls = REGISTRY[kind]
     names = [field.name for field in dataclasses.fields(cls)]
     words = [word.strip() for word in rest.split(",")] if rest else []
@@ -173,7 +173,7 @@ def share(text: str) -> float:
     >>> share("half")
     0.5
     """
-    codec = parse("none" if text in AUTOMATIC_CODECS else text)
+    codec = parse("none" if text == "auto" else text)
     form = codec.form((1 << 10, 1 << 10), "float32", 1 << 20)
     return 1.0 if form is None else codec.nbytes(form) / (4 * form.numel)
 

@@ -125,21 +125,13 @@ class Int16(Quantized):
 @register
 @dataclass(frozen=True)
 class Int8(Quantized):
-    """Quantize linearly to 8 bits, with one scale per 256 elements (Dettmers 2016, arXiv 1511.04561)."""
+    """Quantize linearly to 8 bits, with one scale per 256 elements (Dettmers 2016, arXiv 1511.04561). It is also
+    called `8bit`."""
 
     kind: ClassVar[str] = "int8"
     size: ClassVar[int] = 256
     bits: ClassVar[int] = 8
     levels: ClassVar[int] = 127
-
-
-@register
-@dataclass(frozen=True)
-class EightBit(Int8):
-    """Quantize as `int8` does. The two names differ only with `machines`, where `8bit` compresses the gradient sum,
-    and `int8` a pipeline's activations."""
-
-    kind: ClassVar[str] = "8bit"
 
 
 @register

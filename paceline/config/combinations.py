@@ -34,10 +34,6 @@ CAPABILITIES = ("elastic joining", "local steps", "auto", "split models", "machi
 _VIA, _WHEN, _LINK = 'via = "{j.via}"', 'when = "{j.when.kind}"', 'link = "{j.link}"'
 _CODEC, _ON_FAILURE = 'codec = "{j.codec}"', 'on_failure = "{j.on_failure}"'
 
-AUTOMATIC_CODECS = ("auto", "adaptive")
-"""The values of `codec` that leave the choice to the run. They mean the same among the machines of a run's only worker.
-Between workers, "auto" keeps its released meaning: servers choose once between none and int8, and all else is exact."""
-
 
 def _compresses_shards(job: Any) -> bool:
     """Return whether each rank of a split worker would compress its own shards. With local steps, the leader sends."""
@@ -77,7 +73,7 @@ FEATURES = {
     "delayed exchanges": Feature("delay = {j.delay}", lambda j: j.delay),
     "radial merging": Feature('merge = "{j.merge}"', lambda j: j.merge != "mean"),
     "compression": Feature(_CODEC, lambda j: j.has_fixed_codec),
-    "automatic compression": Feature(_CODEC, lambda j: j.codec in AUTOMATIC_CODECS),
+    "automatic compression": Feature(_CODEC, lambda j: j.codec == "auto"),
     "codecs other than int8": Feature(_CODEC, lambda j: j.codec not in ("none", "int8")),
     "compression between split workers": Feature(_CODEC, _compresses_shards),
     "compressed weights": Feature('codec_down = "{j.codec_down}"', lambda j: j.codec_down != "none"),

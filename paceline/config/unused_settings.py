@@ -4,34 +4,8 @@ These belong to machines, and change no result. `combinations` refuses the setti
 `run/launcher/modes.py` those that need workers.
 """
 
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
-
-
-class Unused(NamedTuple):
-    """Job `keys` that miss their purpose if `applies(job)`. `setting(job)` shows their values, and `text` continues."""
-
-    keys: tuple[str, ...]
-    applies: Callable[[Any], Any]
-    setting: Callable[[Any], str]
-    text: str
-
-
-WITHOUT_STAGES = (
-    Unused(
-        ("codec",),
-        lambda job: job.codec == "int8" and job.sum_codec == "none",
-        lambda job: "codec = int8",
-        "compresses only a pipeline's activations; 8bit or auto compresses the gradient sum",
-    ),
-    Unused(
-        ("parallel.replicate",),
-        lambda job: job.parallel.replicate,
-        lambda job: "parallel.replicate",
-        "only places layers on the stages of a pipeline",
-    ),
-)
-"""These apply whenever the machines use a way other than a pipeline over several of them."""
+from collections.abc import Iterator
+from typing import Any
 
 
 def in_step(job: Any, is_in_accumulate: bool, has_worker_backward: bool) -> Iterator[str]:
@@ -51,12 +25,12 @@ def at_start(job: Any) -> Iterator[str]:
 
 def without_stages(job: Any, way: str) -> Iterator[str]:
     """Yield a line for each setting that needs a pipeline, while the machines use the `way` with this name."""
-    for each in WITHOUT_STAGES:
-        if each.applies(job):
-            yield f"{each.setting(job)} has no effect among the machines with {way}, because it {each.text}"
+    if job.parallel.replicate:
+        reason = "it only places layers on the stages of a pipeline"
+        yield f"parallel.replicate has no effect among the machines with {way}, because {reason}"
 
 
 def with_stages(job: Any) -> Iterator[str]:
     """Yield a line for each setting that has no effect while the machines form a pipeline."""
-    if job.sum_codec not in ("none", "auto"):
-        yield f"codec = {job.codec} has no effect in a pipeline, which sums no gradients; auto covers that way too"
+    if job.sum_codec not in ("none", "auto", "int8"):
+        yield f"codec = {job.codec} has no effect in a pipeline, which sums no gradients; auto and int8 cover that way too"

@@ -18,7 +18,7 @@ from paceline.utils.user_input import canonical
 SYNONYMS = {
     "codec": {
         "fp16": "half", "float16": "half", "bf16": "half:bf16", "bfloat16": "half:bf16", "off": "none",
-        "16bit": "int16", "4bit": "int4", "2bit": "int2", "1bit": "sign",
+        "16bit": "int16", "8bit": "int8", "4bit": "int4", "2bit": "int2", "1bit": "sign",
     },
     "tls": {"true": "on", "yes": "on", "false": "off", "no": "off"},
     "precision": {  # A script may pass on what it gives to PyTorch, accelerate or Lightning.

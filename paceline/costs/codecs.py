@@ -7,19 +7,19 @@ from typing import Literal
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Ratio, Seconds, Share, checked
 from paceline.errors import JobError
 
-Codec = Literal["none", "fp16", "bf16", "int16", "int8", "8bit", "int4", "int2", "sign", "ternary"]
+Codec = Literal["none", "fp16", "bf16", "int16", "int8", "int4", "int2", "sign", "ternary"]
 
 BITS: dict[str, float] = {
-    "none": 32, "fp16": 16, "bf16": 16, "int16": 16, "int8": 8, "8bit": 8, "int4": 4, "int2": 2, "sign": 1,
+    "none": 32, "fp16": 16, "bf16": 16, "int16": 16, "int8": 8, "int4": 4, "int2": 2, "sign": 1,
     "ternary": 2,
 }  # fmt: skip
 
 BLOCKS: dict[str, int] = {
-    "int16": 1024, "int8": 256, "8bit": 256, "int4": 64, "int2": 128, "sign": 1024, "ternary": 1024,
+    "int16": 1024, "int8": 256, "int4": 64, "int2": 128, "sign": 1024, "ternary": 1024,
 }  # fmt: skip
 """Elements per quantization scale, as in `paceline.codecs`."""
 
-AUTO_CODECS: tuple[Codec, ...] = ("none", "int16", "8bit", "int4", "int2")
+AUTO_CODECS: tuple[Codec, ...] = ("none", "int16", "int8", "int4", "int2")
 """The choices of `codec = "auto"`, from the most bits to the fewest. Two bits already cost some loss."""
 
 TOLERANCE = 0.05
@@ -39,8 +39,8 @@ FEEDBACK_BYTES = 4
 def most_bits(step_s_by_codec: Mapping[str, float]) -> str:
     """Return the first codec whose step is about as fast as the fastest one. This is the rule of `codec = "auto"`.
 
-    >>> most_bits({"none": 2.7, "int16": 2.0, "8bit": 1.82, "int4": 1.8})
-    '8bit'
+    >>> most_bits({"none": 2.7, "int16": 2.0, "int8": 1.82, "int4": 1.8})
+    'int8'
     """
     fastest_s = min(step_s_by_codec.values())
 

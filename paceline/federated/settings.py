@@ -130,8 +130,8 @@ class Settings:
                 raise JobError(f"{name} = {value}", f"give a finite number of at least {least}")
             object.__setattr__(self, name, value)
         object.__setattr__(self, "codec", values.short_form(self.codec, codecs.REGISTRY, values.SYNONYMS["codec"]))
-        if self.codec == "adaptive":
-            raise JobError("codec = 'adaptive' follows a link, which a federation does not measure", "use 'int8'")
+        if self.codec == "auto":
+            raise JobError("codec = 'auto' follows a link, which a federation does not measure", "use 'int8'")
         codecs.parse(self.codec)
         self._check_cohort()
         self._check_aggregation()

@@ -13,7 +13,7 @@ from paceline.model.serialization import state_dicts
 from paceline.sums.auto_codec import AutoCodec, SumTimes, hint_line
 from paceline.sums.residuals import Residual, Residuals
 
-KINDS = ["half", "half:bf16", "int16", "8bit", "int4", "int2", "sign"]
+KINDS = ["half", "half:bf16", "int16", "int8", "int4", "int2", "sign"]
 
 
 def random(numel, seed=0):
@@ -84,7 +84,7 @@ def test_no_scale_spans_two_tensors(kind):
     assert torch.equal(sums.split(codec, arrived, [100, 1300])[1], alone[:1300])
 
 
-@pytest.mark.parametrize("kind", ["int16", "8bit", "int4", "int2"])
+@pytest.mark.parametrize("kind", ["int16", "int8", "int4", "int2"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_kernel_for_a_whole_bucket_gives_the_bits_of_the_separate_steps(kind, dtype, monkeypatch):
     codec = parse(kind)
@@ -196,7 +196,7 @@ def choices(bits_per_s, members=2, parameters=4_700_000, compute_s=1.75, overlap
 
 
 @pytest.mark.parametrize(
-    ("bits_per_s", "codec"), [(1e9, "none"), (2e8, "int16"), (1e8, "8bit"), (4e7, "int4"), (2e7, "int2"), (1e6, "int2")]
+    ("bits_per_s", "codec"), [(1e9, "none"), (2e8, "int16"), (1e8, "int8"), (4e7, "int4"), (2e7, "int2"), (1e6, "int2")]
 )
 def test_auto_takes_the_most_bits_that_hide_the_link(bits_per_s, codec):
     assert set(choices([bits_per_s] * 12)[1:]) == {codec}

@@ -387,7 +387,7 @@ def run_cases(group: Any, device: Any, books: Any) -> dict[Any, Any]:
     found["overflow", "bias"] = overflow(group, "bias", -math.inf)
     found["overflow", "device"] = overflow(group, "large", math.inf, device)
     found["fast link"] = choose(group, "auto", slow_steps=0)
-    found["slow link"] = choose(group, "adaptive", slow_steps=5)
+    found["slow link"] = choose(group, "auto", slow_steps=5)
     found["trace"] = trace(group)
     found["is freed"] = is_freed(group)
     return found

@@ -33,6 +33,6 @@ def test_auto_measures_and_compresses_over_nccl(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(link_times.LinkProbe, "_measure", lambda self: measure(self) + 1e3)
     monkeypatch.setattr(compression, "_spans_hosts", lambda members: True)
     books.waits.clear()
-    found = descend(tmp_path, 3, device=lambda worker: worker.device, workers=2, codec="adaptive")
+    found = descend(tmp_path, 3, device=lambda worker: worker.device, workers=2, codec="auto")
     assert not books.waits
     assert 0.01 < (found["wide"] - exact(2, 3)["wide"]).std() < 0.7

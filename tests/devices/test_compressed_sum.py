@@ -11,7 +11,7 @@ from tests.machines.test_compressed_sum import compressed_sum, take_gradients
 from tests.machines.test_many_machines import Network
 
 DEVICE = fake_device.install()
-CODECS = ["half", "int16", "8bit", "int4", "int2", "sign"]
+CODECS = ["half", "int16", "int8", "int4", "int2", "sign"]
 
 
 @pytest.mark.parametrize("kind", CODECS)

@@ -38,7 +38,7 @@ def test_a_file_with_overrides(tmp_path):
         ({"weighting": "examples", "aggregator": "median"}, "conflicts with aggregator"),
         ({"trim": 0.5}, "below 0.5"),
         ({"codec": "zip"}, "codec = 'zip'"),
-        ({"codec": "adaptive"}, "a federation does not measure"),
+        ({"codec": "auto"}, "a federation does not measure"),
     ],
 )
 def test_invalid_settings(table, error):

@@ -1,4 +1,4 @@
-"""`codec = "adaptive"` on a real link between two hosts, whose bandwidth changes during the run."""
+"""`codec = "auto"` on a real link between two hosts, whose bandwidth changes during the run."""
 
 import contextlib
 import re
@@ -52,7 +52,7 @@ def running(host, output, *words):
 def test_the_bits_follow_a_link_that_slows_down_and_recovers(tmp_path, flags):
     output = tmp_path / "output"
     invitation = tmp_path / "run" / "invitation"
-    job = [f"{__file__}:train", *flags.split(), "--codec", "adaptive", "--threads", "1", "--listen", "0.0.0.0:7000"]
+    job = [f"{__file__}:train", *flags.split(), "--codec", "auto", "--threads", "1", "--listen", "0.0.0.0:7000"]
 
     def changes():
         return re.findall(r"codec: .*?(\d+ bits|exact)", output.read_text())

@@ -239,12 +239,12 @@ def test_settings_that_change_the_result_are_only_mentioned():
     assert not hints(0.6, [0.001, 0.001])
 
 
-SUM_SHARES = {"none": 1.0, "int16": 0.5, "8bit": 0.254, "int4": 0.141, "int2": 0.07}
+SUM_SHARES = {"none": 1.0, "int16": 0.5, "int8": 0.254, "int4": 0.141, "int2": 0.07}
 
 
 @pytest.mark.parametrize(
     ("trained_mb", "bits_per_s", "kind", "codec"),
-    [(10, 100e6, "turns", "none"), (60, 100e6, "turns", "8bit"), (200, 100e6, "turns", "int2"),
+    [(10, 100e6, "turns", "none"), (60, 100e6, "turns", "int8"), (200, 100e6, "turns", "int2"),
      (4000, 100e6, "pipeline", "none"), (4000, 1e6, "pipeline", "int8")],
 )  # fmt: skip
 def test_auto_weighs_the_bits_of_a_sum_against_a_pipeline(trained_mb, bits_per_s, kind, codec):

@@ -97,16 +97,18 @@ def test_auto_is_exact_on_a_fast_link_and_compresses_on_a_slow_one(tmp_path, cap
     assert "codec: the gradient sum now takes" in capfd.readouterr().err
 
 
-def test_int8_keeps_its_meaning_wherever_machines_could_use_it():
-    assert job(machines=2, codec="int8").sum_codec == job(machines=2, cuts=[1], codec="int8").sum_codec == "none"
+def test_a_codec_compresses_the_sum_wherever_machines_take_one():
+    assert job(machines=2, cuts=[1], codec="8bit").sum_codec == "none"
     assert job(machines=2, workers=2, codec="int4").sum_codec == "none"
     assert job(machines=2, turns=[1, 1], codec="int8").sum_codec == "int8"
-    names = {"16bit": "int16", "8bit": "8bit", "4bit": "int4", "2-bit": "int2", "1bit": "sign", "auto": "auto"}
+    names = {"16bit": "int16", "8bit": "int8", "4bit": "int4", "2-bit": "int2", "1bit": "sign", "auto": "auto"}
     assert {name: job(machines=2, codec=name).sum_codec for name in names} == names
 
 
 def test_a_codec_without_meaning_for_machines_names_those_that_have_one():
     with pytest.raises(JobError, match=r'topk.*cannot compress a sum.*"4bit"'):
         job(machines=2, codec="topk:1%")
+    with pytest.raises(JobError, match="did you mean 'auto'"):
+        job(machines=2, codec="adaptive")
     with pytest.raises(JobError, match=r"sums no gradients.*let the machines choose"):
         job(machines=2, cuts=[1], codec="4bit")

@@ -11,7 +11,7 @@ from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.messages import LinkChannel
 from tests.machines.test_many_machines import Network, backward, new_leaves
 
-ERRORS = {"half:bf16": 0.01, "int16": 0.004, "8bit": 0.015, "int4": 0.2, "int2": 0.55, "sign": 0.85}
+ERRORS = {"half:bf16": 0.01, "int16": 0.004, "int8": 0.015, "int4": 0.2, "int2": 0.55, "sign": 0.85}
 """The relative error of one sum of normal values, which more than two machines round twice."""
 
 
@@ -155,7 +155,7 @@ def test_a_sparse_gradient_stays_exact(size):
 
 
 @pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("codec", ["8bit", "int2", "sign"])
+@pytest.mark.parametrize("codec", ["int8", "int2", "sign"])
 def test_the_rounding_error_of_a_clipped_spike_does_not_reach_the_next_step(size, codec):
     def values(rank, step):
         return torch.randn(48, 128, generator=torch.Generator().manual_seed(10 * rank + step))

@@ -201,9 +201,8 @@ def test_a_way_without_stages_names_the_settings_that_need_them():
         return said
 
     said = run_ranks({"pipeline": 2}, rank, links=True)[0]
-    assert {kind: len(lines) for kind, lines in said.items()} == {"pipeline": 0, "divided": 2, "turns": 4, "alone": 6}
-    assert said["turns"][2].startswith("codec = int8 has no effect among the machines with passes in turn")
-    assert said["turns"][3].startswith("parallel.replicate has no effect")
+    assert {kind: len(lines) for kind, lines in said.items()} == {"pipeline": 0, "divided": 1, "turns": 2, "alone": 3}
+    assert said["turns"][1].startswith("parallel.replicate has no effect among the machines with passes in turn")
 
 
 def test_the_keys_of_a_pipeline_shape_it():

@@ -75,7 +75,7 @@ def test_the_advice_is_a_job_that_paceline_accepts(
     assert len(ways) == 2 * is_advised
     for way in ways:
         flags = {key: int(value) if value.isdigit() else value for key, value in re.findall(r"--(\w+) (\w+)", way)}
-        assert jobs.job(**flags).codec == ("auto" if "machines" in flags else "adaptive")
+        assert jobs.job(**flags).codec == "auto"
 
 
 @pytest.mark.parametrize(("name", "nbytes"), [("16bit", 2052), ("8bit", 1040), ("4bit", 576), ("2bit", 288)])

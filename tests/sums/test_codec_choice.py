@@ -45,7 +45,7 @@ def codecs_of(buckets: int, rates: Sequence[float], probe_error: float = 1.0) ->
     return found
 
 
-@pytest.mark.parametrize(("buckets", "codec"), [(40, "8bit"), (4, "int4"), (1, "int2")])
+@pytest.mark.parametrize(("buckets", "codec"), [(40, "int8"), (4, "int4"), (1, "int2")])
 def test_larger_buckets_hide_fewer_bits(buckets: int, codec: str) -> None:
     assert codecs_of(buckets, [100e6] * 10)[-1] == codec
 
@@ -56,7 +56,7 @@ def test_a_slow_probe_does_not_lower_the_bits_further() -> None:
 
 def test_the_bits_follow_a_link_that_changes() -> None:
     found = codecs_of(40, [100e6] * 10 + [20e6] * 10 + [10e9] * 30)
-    assert [found[9], found[19], found[-1]] == ["8bit", "int2", "none"]
+    assert [found[9], found[19], found[-1]] == ["int8", "int2", "none"]
 
 
 def test_a_fast_link_stays_exact() -> None:

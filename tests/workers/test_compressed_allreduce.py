@@ -183,8 +183,8 @@ def pretend_link(monkeypatch: pytest.MonkeyPatch, exact_s: list[float]) -> list[
     return notices
 
 
-def test_adaptive_is_exact_within_a_host(tmp_path: Path) -> None:
-    assert difference(descend(tmp_path, 4, workers=2, codec="adaptive"), descend(tmp_path, 4, workers=2)) == 0
+def test_auto_is_exact_within_a_host(tmp_path: Path) -> None:
+    assert difference(descend(tmp_path, 4, workers=2, codec="auto"), descend(tmp_path, 4, workers=2)) == 0
 
 
 @pytest.mark.parametrize(("workers", "via"), [(2, "allreduce:torch"), (3, "allreduce")])
@@ -192,26 +192,24 @@ def test_a_link_that_hides_the_sum_stays_exact(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: int, via: str
 ) -> None:
     notices = pretend_link(monkeypatch, [0.55] * 7)
-    found, expected = (descend(tmp_path, 7, workers=workers, via=via, codec=codec) for codec in ("adaptive", "none"))
+    found, expected = (descend(tmp_path, 7, workers=workers, via=via, codec=codec) for codec in ("auto", "none"))
     assert difference(found, expected) == 0
     assert not notices
 
 
-def test_adaptive_follows_the_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_follows_the_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     notices = pretend_link(monkeypatch, [4.2] * 2 + [20.0] * 4 + [0.1] * 5)
-    found = descend(tmp_path, 11, workers=2, codec="adaptive")
+    found = descend(tmp_path, 11, workers=2, codec="auto")
     assert [line.partition(",")[0].split()[-2:] for line in notices] == [["4", "bits"], ["2", "bits"], ["exact", "now"]]
     assert 0 < (found["wide"] - exact(2, 11)["wide"]).std() < 0.5
 
 
-@pytest.mark.parametrize("codec", ["none", "auto"])
-def test_an_exact_run_on_a_slow_link_gets_one_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, codec: str) -> None:
-    """The releases have kept an all-reduce exact under "auto"."""
+def test_an_exact_run_on_a_slow_link_gets_one_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = descend(tmp_path, 8, workers=2)
     notices = pretend_link(monkeypatch, [3.5] * 8)
-    assert difference(descend(tmp_path, 8, workers=2, codec=codec), expected) == 0
+    assert difference(descend(tmp_path, 8, workers=2), expected) == 0
     (hint,) = notices
-    assert "--codec adaptive should make it 3.9 times as fast" in hint
+    assert "--codec auto should make it 3.9 times as fast" in hint
     assert len(hint) <= 220
 
 
@@ -257,7 +255,7 @@ def test_settings_that_cannot_be_compressed_are_refused() -> None:
     with pytest.raises(JobError, match=r'cannot compress a sum.*via = "servers"'):
         jobs.job(via="allreduce", codec="powersgd:2")
     with pytest.raises(JobError, match="do not measure their links"):
-        jobs.job(via="gossip:ring", codec="adaptive")
+        jobs.job(via="gossip:ring", codec="auto")
     with pytest.raises(JobError, match="split workers"):
         jobs.job(via="allreduce", codec="4bit", workers=2, parallel="fsdp=2")
 

@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from paceline.codecs import REGISTRY, sums
 from paceline.codecs.compatibility import SUM_FIX, check_can_sum
 from paceline.config import values
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.costs.codecs import AUTO_CODECS
 from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
 from paceline.ddp.backend.step_watcher import StepWatcher
@@ -40,8 +39,8 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
 
     Args:
         model: The model. Its process group may have any backend with `all_reduce` and `all_to_all_single`.
-        codec: "auto" or "adaptive" begins exact, times the steps, and takes the most bits that hide the link. "16bit",
-            "8bit", "4bit", "2bit" and "1bit" fix the bits. "none" leaves the model unchanged.
+        codec: "auto" begins exact, times the steps, and takes the most bits that hide the link. "16bit", "8bit",
+            "4bit", "2bit" and "1bit" fix the bits. "none" leaves the model unchanged.
 
     Raises:
         JobError: The codec is unknown, or cannot compress a sum.
@@ -99,7 +98,7 @@ class GradientHook:
 
     Args:
         model: The model.
-        codec: The canonical name of a codec, or of an automatic choice.
+        codec: The canonical name of a codec, or "auto".
     """
 
     def __init__(self, model: DistributedDataParallel, codec: str) -> None:
@@ -118,10 +117,10 @@ class GradientHook:
         self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
         self._choice: CodecChoice | None = None
         is_alone = self._process_group.size() == 1
-        if codec in AUTOMATIC_CODECS and not is_alone:
+        if codec == "auto" and not is_alone:
             # A change is logged and not printed, because the terminal belongs to the script.
             self._choice = CodecChoice(self._timing_group, model.device, self._sent_bytes, logger.info)
-        self._compression.use("none" if codec in AUTOMATIC_CODECS or is_alone else codec)
+        self._compression.use("none" if codec == "auto" or is_alone else codec)
 
     def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
         """Start to average a bucket. After the last one of a backward pass, complete all of them."""

@@ -197,6 +197,6 @@ def workers_command(job: Job) -> str:
         words += ["--hosts", ",".join(job.hosts)]
     if job.offer_project:
         words.append("--offer-project")
-    if job.codec != "none":  # Other codecs mean something else between workers, or nothing.
-        words += ["--codec", "adaptive"]
+    if job.codec != "none":  # Between workers, fixed bits would also compress within a host.
+        words += ["--codec", "auto"]
     return shlex.join([*words, "--", *job.command])

@@ -158,7 +158,8 @@ class SumCompression:
         return {"sum_codec": self._compression.name, "feedback": self._compression.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if self._is_automatic and state["sum_codec"] in AUTO_CODECS:
-            self._use(state["sum_codec"])
+        codec = state["sum_codec"].replace("8bit", "int8")  # Release 0.4.0 has stored that spelling.
+        if self._is_automatic and codec in AUTO_CODECS:
+            self._use(codec)
             self._auto.steps = 0 if self._compression.is_exact else EARLY_STEPS
         self._compression.load_state_dict(state["feedback"])

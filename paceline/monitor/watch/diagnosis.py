@@ -107,7 +107,7 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Job) 
     evidence = f"{waits}: {duration(least.exchange_s)} a step"
     evidence += f" for {size(least.nbytes)}." if has_servers else "."
     evidence += "" if server is None else f" The busiest server is idle {1 - busy:.0%} of the time."
-    name = "adaptive" if job.via.startswith("allreduce") else "int8"
+    name = "auto" if job.via.startswith("allreduce") else "int8"
     codec = f', or codec="{name}" to send less' if job.codec == "none" else ""
     is_fixed = job.via == "shared" or job.autotune
     advice = "Try a larger batch_size." if is_fixed else f"Try {rarely} to exchange less often{codec}."

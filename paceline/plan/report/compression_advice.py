@@ -51,7 +51,7 @@ def _compressed_plans(task: Task, pinned: Mapping[str, Any]) -> Iterator[Plan]:
 def sentences(compressed: Plan, best: Plan, task: Task) -> list[str]:
     """Recommend the result of `advise`."""
     count = compressed.devices
-    flags = f"`--workers {count} --via allreduce --codec adaptive`"
+    flags = f"`--workers {count} --via allreduce --codec auto`"
     if task.cluster.per_host == 1:
         flags = f"`--machines {count} --codec auto` or {flags}"
     return [

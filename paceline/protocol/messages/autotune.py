@@ -1,4 +1,4 @@
-"""Messages of `preset = "auto"` and `codec = "adaptive"`: the link probe, workers' timings, and the choices."""
+"""Messages of `preset = "auto"` and `codec = "auto"`: the link probe, workers' timings, and the choices."""
 
 from msgspec import Struct, field
 

@@ -33,8 +33,6 @@ class JobCodec:
         self._compression = Compression()
         self.residuals = self._compression.residuals
         self._job = job
-        # Released programs rely on exact sums under "auto".
-        self._codec = "none" if job.codec == "auto" else job.codec
         self._can_compress = can_compress
         self._reducers: Sequence[GradientReducer] = ()
         self._choice: CodecChoice | None = None
@@ -44,27 +42,27 @@ class JobCodec:
     @property
     def is_used(self) -> bool:
         """Whether a sum of this run may be compressed."""
-        return self._can_compress and self._codec != "none"
+        return self._can_compress and self._job.codec != "none"
 
     def describe(self, members: Sequence[m.GroupMember], nbytes: Bytes, exact_way: str) -> str:
         """Say how gradients of this size are summed among these members. `exact_way` describes an exact sum."""
-        codec = self._codec
+        codec = self._job.codec
         if codec == "none" or not isinstance(self._job.exchange, backends.AllReduce):
             return exact_way
         if not self._can_compress:
             return f'{exact_way}; codec = "{codec}" keeps the sums of split workers exact'
-        if codec != "adaptive":
+        if codec != "auto":
             sent = Bytes(sum(reducer.sent_bytes(codec) for reducer in self._reducers))
             return f'{nbytes}: codec = "{codec}" compresses them to {sent}, and each worker sends to all others'
         if _spans_hosts(members):
-            return f'{exact_way}; codec = "adaptive" begins exact, and measures the link'
-        return f'{exact_way}; codec = "adaptive" stays exact within one host'
+            return f'{exact_way}; codec = "auto" begins exact, and measures the link'
+        return f'{exact_way}; codec = "auto" stays exact within one host'
 
     def set_group(
         self, group: Group, members: Sequence[m.GroupMember], reducers: Sequence[GradientReducer], device: torch.device
     ) -> None:
-        """Begin anew in a group. `adaptive` returns to exact sums, because the new members' links are unknown."""
-        codec = self._codec
+        """Begin anew in a group. `auto` returns to exact sums, because the new members' links are unknown."""
+        codec = self._job.codec
         if self._choice is not None and not self._compression.is_exact and group.rank == 0:
             notice("codec: the gradient sum is exact again, until the link of the new group is measured")
         self._rank = group.rank
@@ -72,7 +70,7 @@ class JobCodec:
         self._choice = None
         if not self._can_compress or group.size == 1:
             return
-        if codec not in ("none", "adaptive"):
+        if codec not in ("none", "auto"):
             self._use(codec)
         elif _spans_hosts(members):
             # Timing takes collectives, so no member may skip it for what it has seen in an earlier group.
@@ -80,16 +78,16 @@ class JobCodec:
             sent_bytes: dict[str, float] = {
                 name: fmean(each.sent_bytes(name) for each in reducers) for name in AUTO_CODECS
             }
-            hint_flags = "" if codec == "adaptive" else self._hint_flags()
+            hint_flags = "" if codec == "auto" else self._hint_flags()
             self._choice = CodecChoice(cast(PeerGroup, group), device, sent_bytes, notice, hint_flags)
-            if codec == "adaptive":
+            if codec == "auto":
                 self._use("none")
 
     def _hint_flags(self) -> str:
         if isinstance(self._job.exchange, backends.AllReduce):
-            return "--codec adaptive"
+            return "--codec auto"
         # The run has chosen all-reduce by itself, which it does not do with a codec. The links keep it encrypted.
-        return "--via allreduce:links --codec adaptive"
+        return "--via allreduce:links --codec auto"
 
     def _use(self, codec: str) -> None:
         self._compression.use(codec)

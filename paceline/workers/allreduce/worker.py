@@ -274,7 +274,7 @@ def group_factory(job: Job, host: str, client: Client, device: torch.device) -> 
     """Listen for peers on `host`, over the transport that the job selects."""
     assert isinstance(job.exchange, backends.AllReduce)
     over = job.exchange.over
-    inner: GroupFactory = NativeGroupFactory(host, client, job.tls, links_all=job.codec not in ("none", "auto"))
+    inner: GroupFactory = NativeGroupFactory(host, client, job.tls, links_all=job.codec != "none")
     if over == "torch":
         inner = GlooGroupFactory(host, inner)
     may_use_nccl = over != "links" and job.tls != "on"  # NCCL cannot encrypt

@@ -33,7 +33,7 @@ class GossipMembership:
         self.generation = -1
         self.neighbours: SynchronousGossip | PairwiseGossip | None = None
         self.weights = FlatWeights(replica)
-        self._codec = parse("none" if job.codec == "auto" else job.codec)
+        self._codec = parse(job.codec)
         self._kind = SynchronousGossip if job.when == BSP() else PairwiseGossip
         self._client = client
         self._graph = graph

@@ -1,7 +1,4 @@
-"""Choose a worker's codec with parameter servers.
-
-`codec = "adaptive"` follows the times of the worker's own exchanges. `codec = "auto"` chooses once, from a probe.
-"""
+"""Choose a worker's codec with parameter servers. `codec = "auto"` follows the times of the worker's own exchanges."""
 
 import time
 from collections import Counter
@@ -9,8 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from paceline.config import combinations
-from paceline.costs.codecs import AUTO_CODECS, BITS, break_even, most_bits
-from paceline.costs.units import BitsPerSecond, Bytes, Seconds
+from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
 from paceline.job import Job
 from paceline.model.layout import Chunk
 from paceline.protocol import messages as m
@@ -22,25 +18,10 @@ from paceline.workers.servers.weight_receiver import Arrival
 FIRST_PAUSE_STEPS, MAX_PAUSE_STEPS = 8, 256
 """A change that has proved wrong is not tried again for so many steps. The pause doubles each time."""
 
-INT8_S_PER_BYTE = 1.2e-9
-"""The approximate CPU time for 8-bit quantization plus decoding."""
-
-MIN_BYTES = 100_000
-"""Below this size, latency matters more than bandwidth."""
-
-
-def should_use_int8(nbytes: int, link: m.LinkSpeed) -> tuple[bool, str]:
-    """Return whether `codec = "auto"` compresses gradients of this size on this link, and the reason."""
-    if nbytes < MIN_BYTES:
-        return False, f"the model is small, with {Bytes(nbytes)}"
-    rate = BitsPerSecond(8 * link.bytes_per_s)
-    border = break_even(Bytes(nbytes), Bytes(nbytes / 4), Seconds(nbytes * INT8_S_PER_BYTE))
-    return rate < border, f"the bandwidth to the servers is {rate}, and compression helps below {border}"
-
 
 def may_compress_weights(job: Job) -> bool:
-    """Return whether `codec = "adaptive"` also chooses the codec of the returned weights."""
-    if job.codec != "adaptive" or job.codec_down != "none":
+    """Return whether `codec = "auto"` also chooses the codec of the returned weights."""
+    if job.codec != "auto" or job.codec_down != "none":
         return False
     if not job.when.in_step:  # A worker that has missed a version gets the whole weights anyway.
         return False

@@ -9,7 +9,6 @@ from torch import Tensor
 
 from paceline.codecs import Codec, Form, Plain, label, parse
 from paceline.codecs.error_feedback import FeedbackState, encode, limited
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import FrameError, JobError
 from paceline.model.layout import ITEMSIZES, Chunk
 from paceline.model.scratch import offload
@@ -138,8 +137,8 @@ class ChunkCodecs:
         self._by_name: dict[str, ChunkCodec] = {}
 
     def for_setting(self, setting: str) -> ChunkCodec:
-        """Return the codec of a job's setting. An automatic one begins without compression."""
-        codec = ChunkCodec(parse("none" if setting in AUTOMATIC_CODECS else setting), self._spec)
+        """Return the codec of a job's setting. "auto" begins without compression."""
+        codec = ChunkCodec(parse("none" if setting == "auto" else setting), self._spec)
         return self._by_name.setdefault(codec.name, codec)
 
     def named(self, name: str) -> ChunkCodec:

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from torch import nn
 from torch.optim import Optimizer
 
-from paceline.config.combinations import AUTOMATIC_CODECS
 from paceline.errors import OptimizerError
 from paceline.job import Job, label
 from paceline.model.describe import can_rebuild, check_step
@@ -47,7 +46,7 @@ def need_for_servers(job: Job, model: nn.Module) -> tuple[str, str] | None:
     needs = {}
     if not isinstance(job.when, BSP):
         needs[f'when = "{label(job.when)}"'] = 'when = "bsp"'
-    for key, allowed in (("codec", ("none", *AUTOMATIC_CODECS)), ("codec_down", ("none",)), ("merge", ("mean",))):
+    for key, allowed in (("codec", ("none", "auto")), ("codec_down", ("none",)), ("merge", ("mean",))):
         if getattr(job, key) not in allowed:
             needs[f'{key} = "{getattr(job, key)}"'] = f'{key} = "{allowed[0]}"'
     if find_embeddings(model):

@@ -15,8 +15,7 @@ from torch.optim import Optimizer
 from paceline.client.connection import Client
 from paceline.client.server_links import ShardFrame
 from paceline.codecs import parse
-from paceline.codecs.core import AUTO, BLOCK
-from paceline.config.combinations import AUTOMATIC_CODECS
+from paceline.codecs.core import BLOCK
 from paceline.job import Job
 from paceline.links import transport
 from paceline.model.describe import describe, enclosing_optimizer, hyperparameters
@@ -50,7 +49,6 @@ from paceline.workers.servers.auto_codec import (
     CodecChooser,
     may_compress_weights,
     sent_bytes,
-    should_use_int8,
     weights_line,
 )
 from paceline.workers.servers.backend_choice import choose_backend
@@ -149,7 +147,7 @@ class ServerExchange(SwitchableExchange):
             notice(LOSSY_CODEC)
         push: type[Pusher] = DevicePusher if isinstance(replica, DeviceReplica) else Pusher
         self._pusher = push(replica, client, self.steps, self._segment, self._shared, early, chunk_codec, self._frozen)
-        needs_probe = job.autotune or job.codec in AUTOMATIC_CODECS
+        needs_probe = job.autotune or job.codec == "auto"
         link = client.retry(lambda: measure_link(job, client)) if needs_probe else None
         self._protocol = ServerProtocol(client.protocol, lambda: self._registration(data, link), self._arrived)
         self._puller = Puller(replica, client, self._protocol, receiver, self._segment, self._meter)
@@ -159,9 +157,7 @@ class ServerExchange(SwitchableExchange):
         self._tables = RemoteTables(modules, tables, layout.shards, client, arrived.versions, len(layout.chunks))
         self._is_ready = True
         release = client.run(self._protocol.join(), self._execute)
-        if job.codec == "auto":
-            self._choose_once(link)
-        elif job.codec == "adaptive" and link is not None:
+        if job.codec == "auto" and link is not None:
             self._start_choosing(link)
         if job.overlap == "full":
             self._puller.install_hooks(model)
@@ -203,20 +199,6 @@ class ServerExchange(SwitchableExchange):
 
     # Changing the codec -----------------------------------------------------------------------------------------------
 
-    def _choose_once(self, link: m.LinkSpeed | None) -> None:
-        """With `codec = "auto"`, compress the gradients only if the link is slow enough."""
-        if link is None:
-            pays = False
-            why = f"worker and servers share {'a host' if self._segment is None else 'memory'}"
-        else:
-            nbytes = sum(chunk.nbytes for chunk in self._replica.layout.chunks if chunk.kind == "param")
-            pays, why = should_use_int8(nbytes, link)
-        if pays:
-            self._pusher.codec = self._codecs.for_setting(AUTO)
-            why += "; --codec adaptive also compresses the returned weights, and follows the link"
-        if self._client.rank == 0:
-            notice(f"gradients are {'quantized to 8 bits' if pays else 'not compressed'}: {why}")
-
     def _start_choosing(self, link: m.LinkSpeed) -> None:
         job = self._job
         client = self._client
@@ -226,7 +208,7 @@ class ServerExchange(SwitchableExchange):
             self._chooser = CodecChooser(chunks, sizes, link, lambda: measure_link(job, client))
 
     def _follow_link(self, optimizer_index: int) -> None:
-        """With `codec = "adaptive"`, change the codec between two exchanges if the link calls for it."""
+        """With `codec = "auto"`, change the codec between two exchanges if the link calls for it."""
         chooser = self._chooser
         client = self._client
         step = self.steps[optimizer_index] + 1
@@ -332,7 +314,7 @@ class ServerExchange(SwitchableExchange):
         self._pusher.reset(optimizer_index)
         self._puller.begin()
         self._times = ExchangeTimes(self._sent_s, self._client.released_s, self._receiver.arrived_s)
-        if self._job.codec == "adaptive" and not release.stop:
+        if self._job.codec == "auto" and not release.stop:
             self._follow_link(optimizer_index)
         return StepResult.from_message(release)
 
