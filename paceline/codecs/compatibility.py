@@ -7,7 +7,6 @@ from paceline.config import backends
 from paceline.errors import JobError
 from paceline.links.collectives import gossip_graphs
 
-
 SUM_FIX = 'use "auto", or "16bit", "8bit", "4bit", "2bit", "1bit" or "half"'
 
 

@@ -33,4 +33,4 @@ def without_stages(job: Any, way: str) -> Iterator[str]:
 def with_stages(job: Any) -> Iterator[str]:
     """Yield a line for each setting that has no effect while the machines form a pipeline."""
     if job.sum_codec not in ("none", "auto", "int8"):
-        yield f"codec = {job.codec} has no effect in a pipeline, which sums no gradients; auto and int8 cover that way too"
+        yield f"codec = {job.codec} has no effect in a pipeline, which sums no gradients; auto and 8bit act there too"

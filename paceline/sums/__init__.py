@@ -7,6 +7,6 @@ Read the modules in this order:
 2. `compression.py` is the state that lasts between sums and goes into checkpoints: the codec, and `residuals.py`.
    The codecs themselves are in `paceline.codecs`, whose `sums.py` applies one to a bucket.
 3. `group_sum.py` is the transport over the collectives of a `group.py`, for workers and DDP. That of machines is
-   `split/sharing/link_peers.py`. Without a codec, a group uses its own all-reduce, which may be NCCL's or shared memory.
+   `split/sharing/link_peers.py`. Without a codec, a group uses its own all-reduce, such as NCCL's.
 4. `auto_codec.py` is the rule of `codec = "auto"`. `codec_choice.py` applies it to a group, with `link_times.py`.
 """

@@ -37,7 +37,12 @@ class CodecChoice:
     """
 
     def __init__(
-        self, group: PeerGroup, device: torch.device, sent_bytes: Mapping[str, float], announce: Callable[[str], object], hint_flags: str = ""
+        self,
+        group: PeerGroup,
+        device: torch.device,
+        sent_bytes: Mapping[str, float],
+        announce: Callable[[str], object],
+        hint_flags: str = "",
     ) -> None:
         self.rule = AutoCodec(sent_bytes, overlaps_exact_sums=True)
         self.timer = StepTimer(group, device)

@@ -114,7 +114,7 @@ class Residuals:
                     residuals[key] = residuals[key]._replace(values=values)
 
     def cut_whole_terms(self, rank: int, size: int) -> None:
-        """Give each slice of an average among `size` ranks its part of the residuals that were saved for whole terms."""
+        """Give each slice of an average among `size` ranks its part of the saved residuals of whole terms."""
         whole_terms = self._committed
         self._committed = {}
         for (index, _), (values, source_norm) in whole_terms.items():

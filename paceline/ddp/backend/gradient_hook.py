@@ -28,7 +28,6 @@ from paceline.utils.torch_private import is_in_backward, unlist_communication_ho
 logger = logging.getLogger(__name__)
 
 
-
 def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> None:
     """Make a DDP model compress its gradients before it averages them.
 
