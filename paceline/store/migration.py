@@ -21,6 +21,26 @@ def _is_up_to_0_1(job: Table) -> bool:
     return "piece_bytes" in job and "on_mismatch" not in job
 
 
+def _had_codec(job: Table, codec: str) -> bool:
+    return "on_loss" in job and job.get("codec") == codec
+
+
+def _is_pooled(job: Table) -> bool:
+    return bool(job.get("machines", 1) > 1 and max(job.get("workers", 1), job.get("most_workers", 0)) == 1)
+
+
+def _was_auto_exact(job: Table) -> bool:
+    if not _had_codec(job, "auto") or _is_pooled(job) or job.get("ddp"):
+        return False
+    return str(job.get("via")).startswith(("allreduce", "gossip"))
+
+
+def _was_int8_sum_exact(job: Table) -> bool:
+    if not (_had_codec(job, "int8") and _is_pooled(job)):
+        return False
+    return {"pipeline", "shares", "turns"}.isdisjoint(job.get("parallel", ()))
+
+
 RENAMED_KEYS = {"on_loss": "on_failure"}
 """Every release up to 0.4.0 has stored `on_loss`, so that key also marks their files."""
 
@@ -37,6 +57,13 @@ JOB_CHANGES = (
         lambda job: _is_up_to_0_1(job) and job.get("autotune") and job.get("assignment") == "auto",
         {"assignment": "fixed"},
     ),
+    # Between workers, only "adaptive" followed the link, and "auto" kept an all-reduce and gossip exact.
+    Change(lambda job: _had_codec(job, "adaptive"), {"codec": "auto"}),
+    Change(_was_auto_exact, {"codec": "none"}),
+    # Among machines that chose their way, only "8bit" compressed the gradient sum.
+    Change(lambda job: _had_codec(job, "8bit"), {"codec": "int8"}),
+    Change(lambda job: job.get("codec_down") == "8bit", {"codec_down": "int8"}),
+    Change(_was_int8_sum_exact, {"codec": "none"}),
 )
 
 FEDERATION_CHANGES = (
@@ -47,6 +74,8 @@ FEDERATION_CHANGES = (
     ),
     # 0.2.0 never skipped a void round.
     Change(lambda study: "max_attempts" in study and "on_void" not in study, {"on_void": "pause"}),
+    # Up to 0.4.0, these were further names of one codec.
+    Change(lambda study: study.get("codec") in ("auto", "8bit"), {"codec": "int8"}),
 )
 
 
