@@ -85,7 +85,7 @@ def encode(codec: Codec, values: Tensor) -> Tensor:
         parts, _ = codec.encode(values, None, values, Form(len(values)), None)
     payload = torch.cat([part.view(torch.uint8) for part in parts])
     if not codec.feedback:  # It has left no residual, but a sum always keeps one.
-        values.sub_(decode(codec, payload, len(values)))
+        values.sub_(parts[0] if isinstance(codec, Half) else decode(codec, payload, len(values)))
     values.nan_to_num_(0.0, 0.0, 0.0)
     return payload
 

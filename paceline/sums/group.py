@@ -10,25 +10,26 @@ class GroupBroken(Exception):
     """A member has failed or the group was aborted. The results of unfinished operations are undefined."""
 
 
-class Group(Protocol):
-    """An abortable all-reduce group.
-
-    All members call the same methods in the same order, with equal sizes and dtypes. Only `abort` is thread-safe.
-    """
+class _Sums(Protocol):
+    """An all-reduce. All members call the same methods in the same order, with equal sizes and dtypes."""
 
     rank: int
     size: int
     device: torch.device
     """The device on which tensors are summed and broadcast."""
 
-    def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
-        """Allocate a tensor in the memory that this group sums fastest. It is valid until `close`."""
-
     def begin(self, values: Tensor) -> None:
         """Start an in-place sum. Do not read or write `values` until `finish` returns. Raises GroupBroken."""
 
     def finish(self) -> None:
         """Wait for all started sums, whose results are bitwise identical on all members. Raises GroupBroken."""
+
+
+class Group(_Sums, Protocol):
+    """An abortable all-reduce group of workers. Only `abort` is thread-safe."""
+
+    def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
+        """Allocate a tensor in the memory that this group sums fastest. It is valid until `close`."""
 
     def broadcast(self, values: Tensor, source: int) -> None:
         """Overwrite `values` with those of rank `source`. No sum may be in flight. Raises GroupBroken."""
@@ -40,8 +41,8 @@ class Group(Protocol):
         """Free all resources without waiting for other members, even if the group is broken."""
 
 
-class PeerGroup(Group, Protocol):
-    """A group whose members send to each other, as a compressed sum requires. Only the servers' relay is not one."""
+class PeerGroup(_Sums, Protocol):
+    """Members that send to each other, as a compressed sum requires. Every `Group` but the servers' relay is one."""
 
     def begin_exchange(self, sent: Tensor, received: Tensor) -> None:
         """Start an all-to-all, which `finish` completes. Raises GroupBroken.

@@ -9,7 +9,7 @@ import torch
 
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.model.replica.device_transfer import upload
-from paceline.sums.group import Group, PeerGroup
+from paceline.sums.group import PeerGroup
 
 PROBE_BYTES = 500_000, 4_000_000
 """The limits of a probe, which otherwise has a sixteenth of the gradients' size."""
@@ -99,9 +99,9 @@ class StepTimer:
 
 
 class RowGather:
-    """Starts to all-gather a few numbers of each member. Call `read` after `Group.finish`. Raises GroupBroken."""
+    """Starts to all-gather a few numbers of each member. Call `read` after the group's `finish`. Raises GroupBroken."""
 
-    def __init__(self, group: Group, row: Sequence[float]) -> None:
+    def __init__(self, group: PeerGroup, row: Sequence[float]) -> None:
         rows = torch.zeros(group.size, len(row), dtype=torch.float64, device="cpu")
         rows[group.rank] = torch.tensor(row, dtype=torch.float64, device="cpu")
         self._rows = torch.empty_like(rows, device=group.device)
@@ -122,7 +122,7 @@ def has_wait_changed(wait_s: float, earlier_wait_s: float, compute_s: float) -> 
 class LinkProbe:
     """Measures a link that does not show its traffic, by timing extra sums. All members make the same calls."""
 
-    def __init__(self, group: Group, gradient_bytes: int) -> None:
+    def __init__(self, group: PeerGroup, gradient_bytes: int) -> None:
         self._group = group
         self._nbytes = min(max(gradient_bytes // 16, PROBE_BYTES[0]), PROBE_BYTES[1])
         self._s_per_byte = 0.0

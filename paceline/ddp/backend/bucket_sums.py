@@ -31,9 +31,6 @@ class Collectives:
         self._queue = DeviceQueue([device]) if blocks_host and device.type != "cpu" else None
         self._works: list[dist.Work] = []
 
-    def empty(self, numel: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(numel, dtype=dtype, device=self.device)
-
     def begin(self, values: Tensor) -> None:
         self._works.append(dist.all_reduce(values, group=self._process_group, async_op=True))
 
@@ -51,17 +48,8 @@ class Collectives:
         if self._queue is not None:
             self._queue.drain()
 
-    def broadcast(self, values: Tensor, source: int) -> None:
-        dist.broadcast(values, group=self._process_group, group_src=source)
-
     def receiving_s(self) -> float | None:
         return None
-
-    def abort(self) -> None:
-        """Do nothing, because the process group belongs to the script."""
-
-    def close(self) -> None:
-        """Do nothing, because the process group belongs to the script."""
 
 
 class BucketSum:

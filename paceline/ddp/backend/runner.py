@@ -17,6 +17,7 @@ from paceline.ddp.backend.waits import WaitTotals
 from paceline.errors import PacelineError
 from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, from_bytes
 from paceline.protocol import messages as m
+from paceline.sums.schedule import sending_order
 from paceline.train.collectives import collectives
 from paceline.train.collectives.collectives import Collective, CollectiveError, RanksMissing
 from paceline.train.collectives.work import CallSequence, Work, callback_sequence
@@ -179,8 +180,7 @@ class Runner:
         ranks = call.group.ranks
         own = ranks.index(self.rank)
         call.received = {self.rank: parts[own]}
-        for offset in range(1, len(ranks)):  # Each rank starts with another peer, so that all links are in use.
-            target = (own + offset) % len(ranks)
+        for target in sending_order(own, len(ranks)):
             self._post(ranks[target], call.header, parts[target])
         self._expect(call, set(ranks) - {self.rank})
 

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.tensor_bytes import dtype_name, flat
+from paceline.sums.schedule import slice_count
 
 Received = Mapping[int, Tensor]
 """By rank in the group, in ascending order. A worker that has left an elastic run is missing."""
@@ -92,8 +93,7 @@ class Collective:
 def all_reduce(tensors: Sequence[Tensor], reduce_op: Any, size: int, may_slice: bool) -> Collective:
     """Combine the tensors of all ranks in place.
 
-    Two ranks swap whole terms. If they `may_slice`, more ranks each add one slice and send its sum to all, as
-    `split/sharing/link_sum.py` does. Each then sends 2 (N - 1) / N of the values.
+    If the ranks `may_slice`, they follow the schedule of the gradient sum. Otherwise each sends its whole term to all.
     """
     operation = operation_name(reduce_op)
     if any(each.is_sparse for each in tensors):
@@ -101,7 +101,7 @@ def all_reduce(tensors: Sequence[Tensor], reduce_op: Any, size: int, may_slice: 
 
     def phases() -> Phases:
         own = to_host(tensors)
-        if may_slice and size > 2 and own.nbytes > WHOLE_TERM_BYTES:
+        if may_slice and slice_count(size) > 1 and own.nbytes > WHOLE_TERM_BYTES:
             terms = yield own.tensor_split(size)
             sums = yield [combine("all_reduce", terms, operation)] * size
             total = torch.cat(list(sums.values()))

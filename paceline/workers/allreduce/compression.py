@@ -37,7 +37,7 @@ class JobCodec:
         self._reducers: Sequence[GradientReducer] = ()
         self._choice: CodecChoice | None = None
         self._has_hinted = False
-        self._rank = 0
+        self._is_first_member = False
 
     @property
     def is_used(self) -> bool:
@@ -65,7 +65,7 @@ class JobCodec:
         codec = self._job.codec
         if self._choice is not None and not self._compression.is_exact and group.rank == 0:
             notice("codec: the gradient sum is exact again, until the link of the new group is measured")
-        self._rank = group.rank
+        self._is_first_member = group.rank == 0
         self._reducers = reducers
         self._choice = None
         if not self._can_compress or group.size == 1:
@@ -115,9 +115,10 @@ class JobCodec:
         choice.after_sum(reducer.sent_bytes(self._compression.name), was_early)
         if choice.is_finished:
             self._choice = None
-            if choice.hint and self._rank == 0 and not self._has_hinted:
+        if choice.hint and not self._has_hinted:
+            self._has_hinted = True
+            if self._is_first_member:
                 notice(choice.hint)
-            self._has_hinted |= bool(choice.hint)
         if choice.rule.codec != self._compression.name:
             self._use(choice.rule.codec)
         elif self._compression.is_exact:
