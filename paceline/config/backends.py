@@ -110,7 +110,7 @@ class Gossip(Via):
 class Machines(Via):
     """The machines of the run's only worker step the optimizer, and their leader reports each step.
 
-    The key `machines` selects it, so it is no value of `via`. `split/exchange/machines.py` implements it. With
+    The key `machines` selects it, so it is no value of `via`. `machines/exchange/step_reports.py` implements it. With
     local steps, or with an optimizer that only a server can step, the updates still go through the job's `via`.
     """
 

@@ -15,6 +15,9 @@ from paceline import job as jobs
 from paceline.client.connection import Client
 from paceline.errors import OptimizerError
 from paceline.job import Job
+from paceline.machines.exchange.solo_state import SoloState
+from paceline.machines.exchange.stage_files import StageFiles
+from paceline.machines.exchange.step_reports import MachinesExchange
 from paceline.model import scratch
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.serialization.tensor_writer import Destination
@@ -24,12 +27,9 @@ from paceline.split.exchange.allreduce import SplitAllReduce
 from paceline.split.exchange.commands import Commands
 from paceline.split.exchange.leader_copy import LeaderCopy
 from paceline.split.exchange.local_sgd import ShardStepper
-from paceline.split.exchange.machines import MachinesExchange
 from paceline.split.exchange.optimizer_placement import local_optimizers, shard_problem, steps_on_servers
 from paceline.split.exchange.rank_shards import RankShards
 from paceline.split.exchange.sharded import SingleWorkerOperations
-from paceline.split.exchange.solo_state import SoloState
-from paceline.split.exchange.stage_files import StageFiles
 from paceline.split.exchange.state_view import StateView
 from paceline.split.exchange.weights_file import WeightsFile
 from paceline.split.exchange.whole_model import WholeModel

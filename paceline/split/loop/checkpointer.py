@@ -19,12 +19,12 @@ import torch
 from paceline.client.run_files import RunFolder
 from paceline.errors import SaveError
 from paceline.job import Job
+from paceline.machines.exchange.step_start import StepStarts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import from_bytes
 from paceline.protocol import messages as m
 from paceline.split.exchange.worker import SplitExchange
 from paceline.split.loop.client import SplitClient
-from paceline.split.loop.step_start import StepStarts
 from paceline.split.mesh import RankMesh
 from paceline.store.events.event_log import EventLog
 from paceline.train.exchange.interfaces import Exchange

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from paceline.errors import DataError, ModelError, SaveError
+from paceline.machines.exchange.stage_files import ModelMark, StageFiles
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
-from paceline.split.exchange.stage_files import ModelMark, StageFiles
 from paceline.split.exchange.worker import SplitExchange
 from paceline.split.loop.client import SplitClient
 

@@ -25,11 +25,11 @@ from torch.optim import Optimizer
 from paceline.client.connection import Client
 from paceline.job import Job
 from paceline.links import transport
+from paceline.machines.exchange.stage_files import StageFiles
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
 from paceline.protocol import messages as m
 from paceline.protocol.worker.machines import StepReports
 from paceline.split.exchange.commands import Commands
-from paceline.split.exchange.stage_files import StageFiles
 from paceline.split.exchange.whole_model import WholeModel
 from paceline.store.events.time_breakdown import Meter
 from paceline.train.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult
