@@ -33,11 +33,11 @@ from paceline.errors import FrameError, PacelineError, ServerLost, TrainError
 from paceline.job import Job
 from paceline.links import transport
 from paceline.links.transport import Link
+from paceline.links.transport.forks import close_in_forks
 from paceline.monitor.live.joined_status import joined_status
 from paceline.protocol import messages as m
 from paceline.protocol.machine_stream import SEGMENT_BYTES, WINDOW_BYTES, MachineStream
 from paceline.protocol.status import Status
-from paceline.split.ranks.links import close_in_forks
 from paceline.utils.log import notice
 
 POLL_S = 0.005

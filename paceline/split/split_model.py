@@ -13,9 +13,6 @@ from torch.optim import Optimizer
 
 from paceline.errors import ModelError
 from paceline.job import Job
-from paceline.machines.choice.adaptive_model import AdaptiveModel
-from paceline.machines.choice.sum_compression import SumCompression
-from paceline.machines.solo.takeover import Takeover
 from paceline.model import scratch
 from paceline.model.describe import describe, with_optimizers
 from paceline.model.gradient_norms import FiniteGradients, norms_of
@@ -35,7 +32,7 @@ from paceline.split.rebinding import Slot, find_slots, split_like, split_state
 from paceline.split.region import Region
 from paceline.split.shards import BufferShard, ParameterShard, TensorShard, local_gradients
 from paceline.split.sharing.audit_schedule import Budget
-from paceline.split.sharing.memory import MARGINS, MemoryPlan
+from paceline.split.sharing.memory import MemoryPlan
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.spare_weights import SpareWeights
 from paceline.split.state_dicts import WholeStateDicts
@@ -62,9 +59,8 @@ class SplitModel:
         whole: Makes the script's parameter objects behave like whole tensors.
         state_dicts: Makes state dicts and saved files mean the whole model.
         shared: Handles the script's calls into a pipeline, or into a model on joined machines.
-        adaptive: Holds the way of joined machines, unless the job sets a pipeline.
-        compression: Compresses the gradient sum of joined machines, unless the job sets a pipeline.
-        takeover: Lets the first of joined machines finish without the others.
+        memory: What each rank can hold, if a subclass has planned that.
+        on_rearranged: By name, what must follow the weights at once if the ranks share the model in another way.
         averaging_buffers: Surrounds the averaging of the buffers over the fsdp ranks.
 
     Raises:
@@ -83,12 +79,8 @@ class SplitModel:
         self.spec = _with_dtypes(describe(model, optimizers, here=True), dtypes)
         self._trained_dtypes = {tensor.name: tensor.dtype for tensor in self.spec.tensors if tensor.group != FROZEN}
         _equalize(model, self.spec, mesh)
-        self.memory: MemoryPlan | None = None
-        if isinstance(mesh, LinkMesh):
-            self.memory = MemoryPlan(model, optimizers, dtypes, mesh, has_feedback=job.sum_codec != "none")
-        # Only the machines of a run's only worker can leave the work to the first one.
-        has_room = self.memory is not None and self.memory.fits_whole(MARGINS[-1], ranks=[0])
-        mesh.circumstances.fits_alone = job.is_pooled and has_room
+        self.memory = self._plan_memory(dtypes, job)
+        self.on_rearranged: dict[str, Callable[[bool], object]] = {}
         slots = find_slots(model, dtypes)
         gradients = [slot.parameter.grad for slot in slots]
         model.zero_grad()
@@ -111,17 +103,11 @@ class SplitModel:
         if self.shared is not None:
             self.shared.gradients.after_backward.append(self.whole.forget_gradients)
         self.state_dicts = WholeStateDicts(model, self._by_name(), mesh, self.spares)
-        self.takeover: Takeover | None = None
-        if self.shared is not None and isinstance(mesh, LinkMesh):
-            shards = [*self.shards, *self.buffers]
-            self.takeover = Takeover(self.shared, self.adaptive, shards, mesh, self._update_regions)
 
     @property
     def pipeline(self) -> Pipeline | None:
         """The pipeline, while the ranks form one."""
-        if self.shared is None:
-            return None
-        runner = self.shared.runner if self.adaptive is None else self.adaptive.arrangement.runner
+        runner = None if self.shared is None else self.shared.runner
         return runner if isinstance(runner, Pipeline) else None
 
     def share_loaded_buffers(self) -> None:
@@ -134,11 +120,6 @@ class SplitModel:
         """This rank's lasting copies of other stages' weights, if it is a pipeline's alone and spans hosts."""
         is_only_pipeline = self.mesh.parallel.pipeline == self.mesh.size
         return self.shared.spares if self.shared and is_only_pipeline and self.shared.spares.are_lasting else None
-
-    def check_has_stages(self, what: str) -> None:
-        """Raise TrainError if `what` needs a pipeline stage whose machine has left after training."""
-        if self.takeover is not None:
-            self.takeover.check_has_stages(what)
 
     def check_same_model(self, model: nn.Module) -> None:
         """Raise ModelError unless `model` has exactly the parameters that were split."""
@@ -175,15 +156,16 @@ class SplitModel:
 
     def finish_gradients(self) -> None:
         """Make each `.grad` a shard of the whole batch's gradient. All ranks call this, any number of times."""
-        self.whole.check_closed("clipping or optimizer.step()")
-        self.whole.check_assigned()
+        self._check_no_edit_is_pending()
         if self._fsdp is not None:
             with self.averaging_buffers():
                 self._fsdp.finish([buffer.value.data for buffer in self.buffers if buffer.is_held])
-        if self.adaptive is not None:
-            self.adaptive.finish_gradients()
-        elif self.shared is not None:
+        if self.shared is not None:
             self.shared.finish_gradients()
+
+    def _check_no_edit_is_pending(self) -> None:
+        self.whole.check_closed("clipping or optimizer.step()")
+        self.whole.check_assigned()
 
     def timing_overhead(self) -> contextlib.AbstractContextManager[None]:
         """Time a block as work that one process would not need. The estimate of one machine's speed leaves it out."""
@@ -221,10 +203,10 @@ class SplitModel:
         apply_recompute(model, job.recompute, parallel.blocks)
 
         self.shared: SharedModel | None = None
-        self.adaptive: AdaptiveModel | None = None
-        self.compression: SumCompression | None = None
         if parallel.pipeline > 1 or isinstance(mesh, LinkMesh):
-            self._share(list(blocks.values()), job)
+            self.shared = self._share(list(blocks.values()), job)
+            mesh.closing_audits.may_run = self._is_between_passes
+            mesh.closing_audits.pay_for = Budget(mesh).pay_for_next
         local_blocks = blocks
         if self.pipeline is not None:
             local_blocks = {name: block for name, block in blocks.items() if block in self.pipeline.local_blocks}
@@ -249,37 +231,26 @@ class SplitModel:
         quantized.move_to(model, mesh.device)
         apply_autocast(model, job.precision, list(blocks.values()))
 
-    def _share(self, blocks: list[nn.Module], job: Job) -> None:
-        """Create `shared`, and what handles its calls."""
+    def _plan_memory(self, dtypes: Mapping[str, torch.dtype], job: Job) -> MemoryPlan | None:
+        """The ranks of one host or cluster have equal devices, so they need no plan. None of them can go on alone."""
+        self.mesh.circumstances.fits_alone = False
+        return None
+
+    def _share(self, blocks: list[nn.Module], job: Job) -> SharedModel:
+        """Make a pipeline of the blocks, and return what handles the script's calls into it."""
         mesh = self.mesh
-        parallel = mesh.parallel
         uses_int8 = job.codec == "int8"
         is_unscaled = job.precision != "fp16"
-        if self.memory is not None and (job.chooses_split or parallel.shares or parallel.turns):
-            self.shared = SharedModel(self.model, blocks, mesh, parallel, uses_int8, starts_whole=True)
-            self.shared.moves.on_moved = self._update_regions
-            self.compression = SumCompression(self.shared, job.sum_codec, gives_hint=not job.chooses_split)
-            self.adaptive = AdaptiveModel(self.shared, self.optimizers, job, self.memory)
-            if self.adaptive.chooser is not None:
-                self.compression.on_change = self.adaptive.chooser.on_codec_change
-                self.adaptive.chooser.on_adopted = self.compression.start_as_predicted
-        else:
-            pipeline = Pipeline(self.model, blocks, mesh, parallel, self.memory, uses_int8, may_defer=is_unscaled)
-            pipeline.enable_balancing(self._update_regions)
-            self.shared = pipeline.shared
-        mesh.closing_audits.may_run = self._is_between_passes
-        mesh.closing_audits.pay_for = Budget(mesh).pay_for_next
-        if self.memory is not None:
-            self.shared.has_room = self.memory.has_room
-        self.shared.gradients.may_wait = isinstance(mesh, LinkMesh) and job.backend.acts_as_one_process and is_unscaled
+        pipeline = Pipeline(self.model, blocks, mesh, mesh.parallel, self.memory, uses_int8, may_defer=is_unscaled)
+        pipeline.enable_balancing(self._update_regions)
+        return pipeline.shared
 
     def _is_between_passes(self) -> bool:
         """Return whether the script is outside the model's calls, in code that all ranks of those calls run."""
         shared = self.shared
         assert shared is not None
         is_in_call = shared.gradients.is_busy or shared.interceptor.handler is not None or is_in_backward()
-        has_lost_ranks = self.takeover is not None and self.takeover.has_happened
-        return not (is_in_call or has_lost_ranks or self.mesh.meetings.is_solo)
+        return not (is_in_call or self.mesh.meetings.is_solo)
 
     def _is_held(self, name: str, rank: int) -> bool:
         return self.shared is None or self.mesh.index("pipeline", rank) in self.shared.placement.holders(name)

@@ -1,10 +1,8 @@
 """What a worker does for a library's loop, which reads its own loader and counts its own steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -12,9 +10,27 @@ from paceline.errors import Stopped
 from paceline.train.context import WorkerContext
 from paceline.train.step import Stepper
 
-if TYPE_CHECKING:
-    from paceline.machines.turns.black_box import LibraryPass
-    from paceline.machines.turns.evaluation import EvaluationInTurns
+
+class Turn(Protocol):
+    """A batch that one machine computes inside `computing`, after which all call `finish`."""
+
+    is_mine: bool
+
+    def computing(self, has_backward: bool = True, spared_s: float = 0.0) -> AbstractContextManager[None]: ...
+
+    def finish(self, result: Any = None) -> Callable[[], Any]: ...
+
+
+class SharedEvaluation(Protocol):
+    """An evaluation whose batches the machines compute in groups of `group_size`, after all have computed the first."""
+
+    group_size: int
+
+    def compute_first(self, function: Callable[[], Any]) -> Any: ...
+
+    def compute(
+        self, function: Callable[[Any], Any], batches: Sequence[Any], skip: Callable[[Any], object] = ...
+    ) -> list[Any]: ...
 
 
 class LibraryLoop:
@@ -98,7 +114,7 @@ class LibraryLoop:
     def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
         """Say how many backward passes a step has, with their `batches` if it begins now. This only saves time."""
 
-    def take_pass(self, batch: Any) -> LibraryPass | None:
+    def take_pass(self, batch: Any) -> Turn | None:
         """Offer a batch whose forward and backward pass one of a worker's machines may run alone.
 
         Returns:
@@ -106,7 +122,7 @@ class LibraryLoop:
         """
         return None
 
-    def share_evaluation(self) -> EvaluationInTurns | None:
+    def share_evaluation(self) -> SharedEvaluation | None:
         """Return what shares the batches of an evaluation among a worker's machines, if they take turns."""
         return None
 

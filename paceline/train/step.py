@@ -68,6 +68,7 @@ class Stepper:
         optimizers: The script's optimizers, or none if their learning rates must not be read.
         is_in_accumulate: Whether the script is inside `with worker.accumulate():`, for any micro-batch.
         is_last_micro_batch: Whether a step now updates the model. Outside `worker.accumulate()`, it always does.
+        is_gradient_dropped: Whether the latest step's update has left its gradient out, as when it is not finite.
         clipper: Records the script's clipping calls in the windows, so that they apply to the averaged gradient.
         scaler: Scales the loss if the job's precision is fp16.
         stats_guard: Keeps non-finite batches out of running statistics, if the job skips such batches.
@@ -86,6 +87,7 @@ class Stepper:
         self.optimizers: list[Optimizer] = []
         self.is_in_accumulate = False
         self.is_last_micro_batch = True
+        self.is_gradient_dropped = False
         self.clipper = Clipper(self.windows, accumulates=self._job.accumulate > 1)
         self.scaler = LossScaler(self.windows) if self._job.precision == "fp16" else None
         self.stats_guard: RunningStatsGuard | None = None
@@ -115,6 +117,7 @@ class Stepper:
             Stopped: Training has ended before this step's batch.
         """
         context = self._context
+        self.is_gradient_dropped = False
         self.checks.check_unused_settings(self.is_in_accumulate)
         context.check_position_known()  # Checkpoints must be able to record where the script's loop stands.
         context.state.components.pruned_weights.check()
@@ -214,6 +217,14 @@ class Stepper:
             window.accumulate(weight)
             gradients, weight = window.close()  # These are the mean and the total of all micro-batches.
 
+        max_norm = window.max_norm
+        if context.exchange.reads_only_grad:
+            window.put_back(gradients or {})
+            gradients = None
+            # If the script has clipped by a *joint* norm, as of two optimizers' parameters in one call, the exchange
+            # gets no limit. `SplitJointClip` in `optim/joint_clipping.py` clips the gradients instead.
+            max_norm = window.max_norm_unless_joint
+
         sparse_rows = window.tables.take() if weight > 0 else ()
         fingerprint = self.checks.fingerprint  # Equal hashes of the inputs reveal workers that have the same data.
         inputs_hash = "" if fingerprint is None else fingerprint.take()
@@ -225,7 +236,7 @@ class Stepper:
             grants=tuple(self._in_flight.grants.used),
             gradients=gradients,
             rows=sparse_rows,
-            max_norm=window.max_norm,
+            max_norm=max_norm,
             max_value=window.max_value,
             given=inputs_hash,
             at=steps_done,
@@ -286,6 +297,7 @@ class Stepper:
         # Whether a summed loss, instead of a mean, deserves a warning depends on the clipping, which is reset next.
         is_sum_harmless = self.checks.is_summed_loss_harmless(optimizer, window, self.clipper)
         window.clear(result.norm)
+        self.is_gradient_dropped = result.discarded or not weight
         self.clipper.is_immediate = False  # See `before_backward`.
         self.checks.check_schedule(optimizer_index)
         self._in_flight.grants.clear_used()

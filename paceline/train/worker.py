@@ -37,7 +37,6 @@ from paceline.train.preparation import Preparation, apply_batch_size
 from paceline.train.resume.worker_state import WorkerState
 from paceline.train.step import Stepper
 from paceline.utils.atomic_files import atomic_write
-from paceline.workers.factory import create_exchange
 
 if TYPE_CHECKING:
     from paceline.train.micro_batches import BatchLoss
@@ -106,8 +105,8 @@ class Worker(BaseWorker):
         self._context = WorkerContext(rank, job, client, exchange, log, meter, state, in_flight)
         self._stepper = self._stepper_class(self._context)
         self.on_prepared: Callable[[JoinResult], None] = lambda _: None
-        self.new_exchange: Callable[[], Exchange] = lambda: create_exchange(job, client, meter)
-        """Builds the exchange of a later training phase."""
+        self.new_exchange: Callable[[], Exchange]
+        """Builds the exchange of a later training phase. Whoever has built the first one sets it."""
         self._phase_objects: list[Any] = []
         """The models and the prepared optimizers of the current training phase."""
         self.record_weight = self._stepper.add_weight

@@ -9,9 +9,9 @@ from peft import LoraConfig, get_peft_model
 from torch import nn
 
 from paceline import Job
+from paceline.machines.model import MachinesModel
 from paceline.model import scratch
 from paceline.run.launcher.threads import launch_threads
-from paceline.split.split_model import SplitModel
 from tests.integrations import recipes
 from tests.support.ranks import run_ranks
 from tests.support.ways import run_way
@@ -59,7 +59,7 @@ def test_a_machine_with_other_weights_gets_the_scales_of_the_leader(kind, parall
 
     def rank(mesh):
         model, mesh.parallel = build(kind, spread=1 + 2 * mesh.rank), job.parallel
-        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1.0)
+        split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         assert_close(gradients(model, split.finish_gradients), expected)
 
     run_ranks({"pipeline": 2}, rank, links=True)

@@ -7,7 +7,8 @@ import torch
 
 from paceline.job import Job
 from paceline.machines.choice import measurement, whole_step
-from paceline.split.split_model import SplitModel, equalize_frozen
+from paceline.machines.model import MachinesModel
+from paceline.split.split_model import equalize_frozen
 from tests.machines import tour
 from tests.support.ranks import run_ranks
 
@@ -29,7 +30,7 @@ class Machine(logging.Handler):
     def prepare(self, model):
         self.model = model
         if self.mesh is not None:
-            self.split = SplitModel(model, [torch.optim.SGD(model.parameters())], self.mesh, Job(machines=2), lambda: 1)
+            self.split = MachinesModel(model, [torch.optim.SGD(model.parameters())], self.mesh, Job(machines=2))
         return model
 
     def prepare_frozen(self, model):

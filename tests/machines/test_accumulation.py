@@ -14,10 +14,10 @@ from torch.utils.checkpoint import checkpoint
 
 from paceline.errors import CheckFailed, ModelError, ScriptError
 from paceline.job import Job
+from paceline.machines.model import MachinesModel
 from paceline.machines.turns.delay_audit import DelayAudit
 from paceline.machines.turns.rotation import Rotation
 from paceline.split.sharing import delays
-from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 WIDTH, CLASSES, PASSES, STEPS = 8, 1200, 4, 3
@@ -109,7 +109,7 @@ def on_machines(way, function):
 
     def rank(mesh):
         mesh.parallel = job.parallel
-        return function(mesh, lambda model: SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, float))
+        return function(mesh, lambda model: MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job))
 
     return run_ranks({"pipeline": job.machines}, rank, 45, links=True)
 

@@ -9,8 +9,8 @@ from torch import nn
 
 from paceline.errors import CheckFailed
 from paceline.job import Job
+from paceline.machines.model import MachinesModel
 from paceline.protocol.findings import Precaution
-from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 PASSES, STEPS = 4, 6
@@ -41,7 +41,7 @@ def train(mesh, build, offers=True, between=lambda model, step: None, large_step
         job = Job(machines=2, parallel={"turns": [1, 1]})
         mesh.parallel = job.parallel
         mesh.circumstances.precautions = frozenset(precautions)
-        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1.0)
+        split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
     for step, batches in enumerate(data):
         between(model, step)
         if mesh:

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, Dataset
 import paceline
 from paceline.errors import PacelineError, ScriptError
 from paceline.job import Job
+from paceline.machines.model import MachinesModel
 from paceline.split import link_mesh
 from paceline.split.sharing import gradients
-from paceline.split.split_model import SplitModel
 from tests.machines.test_delays import _known_records  # noqa: F401
 from tests.support.ranks import run_ranks
 
@@ -111,7 +111,7 @@ def on_machines(way, place, faulty=None, **options):
         mesh.parallel = job.parallel
         link_mesh.PATIENCE_S = 0.2
         model = copy.deepcopy(initial)
-        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, float)
+        split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         # The runtime passes a machine's failure on to the others.
         mesh.first_failure.subscribe(lambda error: [mesh.links.post(peer, "failed", b"") for peer in mesh.peers])
         deliver = mesh.deliver

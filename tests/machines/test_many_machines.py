@@ -13,10 +13,10 @@ from torch import nn
 
 from paceline.config.parallel import Parallel
 from paceline.errors import ScriptError
+from paceline.machines.batches import BatchOffers
 from paceline.split import link_mesh
 from paceline.split.control_rounds import MAX_NEIGHBOURS
 from paceline.split.link_mesh import LinkMesh
-from paceline.split.loop.same_inputs import BatchOffers
 from paceline.split.sharing.gradient_sums import copy_from_first_rank
 from paceline.split.sharing.lazy_tensor import LazyTensor, Values, meta
 from paceline.split.sharing.link_sum import LinkSum

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from paceline import job as jobs
 from paceline.machines.choice import repeated_work
 from paceline.machines.choice.repeated_work import RepeatedWork, Sample, advice, workers_gain
-from paceline.split.split_model import SplitModel
+from paceline.machines.model import MachinesModel
 from tests.machines.test_real_steps import accumulated
 from tests.support.ranks import run_ranks
 from tests.support.terminals import execute
@@ -37,7 +37,7 @@ def measure(settings, rows=4, encoder="unprepared"):
         frozen = torch.nn.Identity() if encoder == "none" else torch.nn.Linear(4, 4).requires_grad_(False)
         model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
         mesh.parallel = job.parallel
-        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1)
+        split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         if encoder == "prepared":
             split.adaptive.frozen.add(frozen)
         events = []

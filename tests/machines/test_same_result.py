@@ -12,10 +12,10 @@ from torch.nn import functional
 
 from paceline.errors import CheckFailed, ScriptError
 from paceline.job import Job
+from paceline.machines.model import MachinesModel
 from paceline.machines.same_result import comparisons, likely_causes, trial_comparison
 from paceline.machines.same_result.comparisons import SameResult
 from paceline.split.sharing.loss_record import LossSummary
-from paceline.split.split_model import SplitModel
 from tests.support.ranks import run_ranks
 
 WAYS = {"turns": {"turns": [1, 1]}, "shares": {"shares": [1, 1]}, "pipeline": {"pipeline": 2, "cuts": [1]}}
@@ -80,7 +80,7 @@ def train(mesh, way, build=Net, loss_of=cross_entropy, is_checked=True, prime=la
     mesh.on_finding = on_finding
     trial_comparison.TIME_SHARE = 1.0  # The later comparisons must not depend on the host's speed.
     check = SameResult(mesh, job, model, [optimizer])
-    split = SplitModel(model, [optimizer], mesh, job, lambda: 1.0)
+    split = MachinesModel(model, [optimizer], mesh, job)
     step = 0
     split.shared.steps = lambda: step
     if is_checked:

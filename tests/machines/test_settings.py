@@ -25,8 +25,8 @@ from paceline.config.server_placement import Servers
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.machines.choice import measurement
+from paceline.machines.model import MachinesModel
 from paceline.run.launcher import modes
-from paceline.split.split_model import SplitModel
 from paceline.utils.log import notice
 from tests.machines import script, tour
 from tests.machines.choosing import LeftOut, Machine
@@ -190,7 +190,7 @@ def test_a_way_without_stages_names_the_settings_that_need_them():
         logging.getLogger("paceline").addHandler(machine := Machine(mesh))
         torch.manual_seed(0)
         machine.model = model = script.Model()
-        machine.split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1)
+        machine.split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         said = {}
         with contextlib.suppress(LeftOut):
             for _ in range(12):
@@ -211,7 +211,7 @@ def test_the_keys_of_a_pipeline_shape_it():
         mesh.parallel = job.parallel
         torch.manual_seed(0)
         model = script.Model()
-        split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1)
+        split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         ids = torch.randint(1, script.VOCABULARY, (8, script.LENGTH))
         model(ids).loss.backward()
         split.finish_gradients()

@@ -8,7 +8,7 @@ from torch import nn
 
 from paceline.errors import ScriptError
 from paceline.job import Job
-from paceline.split.split_model import SplitModel
+from paceline.machines.model import MachinesModel
 from tests.support.ranks import run_ranks
 
 ROWS = torch.linspace(-1, 1, 48).view(12, 4)
@@ -19,7 +19,7 @@ def in_stages(mesh):
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4)) for _ in range(3))).eval()
     plain = copy.deepcopy(model)
-    SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, Job(), lambda: 1.0)
+    MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, Job())
     mesh.meetings.enable()
     scale(model, plain)
     return model, plain

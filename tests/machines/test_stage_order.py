@@ -11,7 +11,7 @@ from torch import nn
 from paceline.job import Job
 from paceline.machines.choice import measurement, prediction
 from paceline.machines.choice.ways import Way
-from paceline.split.split_model import SplitModel
+from paceline.machines.model import MachinesModel
 from tests.machines import script, tour
 from tests.machines.choosing import Machine
 from tests.machines.pool import Pool, assert_weights
@@ -56,7 +56,7 @@ def test_any_order_equals_one_process(ranks, is_tied):
                 tour.equal_links(0, 1e9),
             )
             tour.follow([way], reviews=False)
-            machine.split = SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1)
+            machine.split = MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job)
         for step in torch.randint(1, script.VOCABULARY, (3, 2, 4, script.LENGTH)):
             for ids in step:
                 model(ids).loss.backward()

@@ -9,8 +9,8 @@ from torch import nn
 from paceline.job import Job
 from paceline.machines.choice import measurement, timed_pass
 from paceline.machines.choice.ways import Way
+from paceline.machines.model import MachinesModel
 from paceline.split.mesh import RankMesh
-from paceline.split.split_model import SplitModel
 from tests.machines import tour
 from tests.support.ranks import run_ranks
 
@@ -32,7 +32,9 @@ def _leave() -> None:
     raise _LeftOut
 
 
-def run_way[T](way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T], timeout_s: float = 600) -> list[T]:
+def run_way[T](
+    way: str, function: Callable[[Callable[[nn.Module], MachinesModel]], T], timeout_s: float = 600
+) -> list[T]:
     """Call `function` on both ranks, with a function that splits a model. An idle machine returns None."""
 
     job = Job(parallel=ON_ONE_HOST[way]) if way in ON_ONE_HOST else Job(machines=2, parallel=GIVEN.get(way, {}))
@@ -45,8 +47,6 @@ def run_way[T](way: str, function: Callable[[Callable[[nn.Module], SplitModel]],
         if way in CHOSEN:
             tour.follow([CHOSEN[way]], reviews=False)
         with contextlib.suppress(_LeftOut):
-            return function(
-                lambda model: SplitModel(model, [torch.optim.SGD(model.parameters())], mesh, job, lambda: 1.0)
-            )
+            return function(lambda model: MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job))
 
     return run_ranks(ON_ONE_HOST.get(way, {"pipeline": 2}), rank, timeout_s, links=way not in ON_ONE_HOST)

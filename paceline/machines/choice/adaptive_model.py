@@ -1,8 +1,8 @@
 """Pass the script's calls of a model on joined machines to the way that they have chosen, and say when to choose.
 
 Every machine runs the whole script. A *way* is how they share the work of its passes: in turn, as a divided batch, as
-a pipeline, or not at all. The way may change unseen by the script, usually between two steps. `SplitModel` creates one
-`AdaptiveModel` on each machine, and in each step all of them get these calls:
+a pipeline, or not at all. The way may change unseen by the script, usually between two steps. `MachinesModel` creates
+one `AdaptiveModel` on each machine, and in each step all of them get these calls:
 
 1. `expect_passes`, if a library such as Trainer knows the step's batches.
 2. For each batch, a library first tries `take_pass`, and then `library_loss`, which let one machine run its code alone.

@@ -14,6 +14,7 @@ from paceline.client.connection import Client
 from paceline.errors import SaveError
 from paceline.job import Job
 from paceline.machines.choice.ways import Way
+from paceline.machines.model import MachinesModel
 from paceline.model import dirty_tracking
 from paceline.model.dirty_tracking import WriteStamp
 from paceline.model.serialization.model_checkpoint import ModelWriter, SavedModel
@@ -25,7 +26,6 @@ from paceline.protocol.manifest import STAGE_PREFIX, stage_file
 from paceline.split.exchange import checkpoints
 from paceline.split.exchange.commands import Commands
 from paceline.split.exchange.whole_model import WholeModel
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.messages import LinkChannel
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.train.exchange.checkpoint_restore import shaped_state
@@ -45,11 +45,12 @@ class StageFiles(checkpoints.ShardedFiles):
 
     def __init__(self, job: Job, client: Client, whole: WholeModel, commands: Commands) -> None:
         super().__init__(job, client, whole, commands)
-        assert isinstance(commands.mesh, LinkMesh)
-        assert whole.shards.split.shared is not None
-        self._placement = whole.shards.split.shared.placement
-        self._mesh, self._pipeline = commands.mesh, whole.shards.split.pipeline
-        self._adaptive = whole.shards.split.adaptive
+        model = whole.shards.split
+        assert isinstance(model, MachinesModel)
+        self._placement = model.shared.placement
+        self._mesh = model.mesh
+        self._pipeline = model.pipeline
+        self._adaptive = model.adaptive
         self._resumed: checkpoint_folder.Checkpoint | None = None
         """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None

@@ -5,7 +5,7 @@ Here, several machines form the run's only worker, and hold its weights and opti
 run's server, only counts the steps and schedules checkpoints. Only rank 0, the *leader*, talks to it. It answers each
 report with a `Release` message, the *receipt*.
 
-`SplitExchange` in `worker.py` creates a `MachinesExchange` on every machine, but calls it only on the leader:
+`MachinesExchange` in `worker.py` creates a `ReportingExchange` on every machine, but only the leader calls it:
 `resume_from` if the run resumes, `join` in `prepare()`, and then `contribute` in each `optimizer.step()`. Meanwhile,
 the other machines run the functions that the leader names through `Commands`.
 
@@ -35,7 +35,7 @@ from paceline.store.events.time_breakdown import Meter
 from paceline.train.exchange.interfaces import Contribution, Exchange, JoinResult, OptimizerHome, StepResult
 
 
-class MachinesExchange(Exchange):
+class ReportingExchange(Exchange):
     """Reports the steps of a worker that consists of machines, and saves and restores its checkpoints.
 
     Args:

@@ -14,9 +14,9 @@ from typing import Any
 
 from paceline.errors import DataError, ModelError, SaveError
 from paceline.machines.exchange.stage_files import ModelMark, StageFiles
+from paceline.machines.exchange.worker import MachinesExchange
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.protocol import messages as m
-from paceline.split.exchange.worker import SplitExchange
 from paceline.split.loop.client import SplitClient
 
 logger = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class StepStarts:
         client.before_send = self._before_send
         client.commands.share("the start of a step", self._decide, self._follow)
 
-    def attach(self, exchange: SplitExchange) -> None:
+    def attach(self, exchange: MachinesExchange) -> None:
         """Take the exchange of a training phase."""
         self._exchange = exchange
         exchange.on_state_access = self._on_state_access

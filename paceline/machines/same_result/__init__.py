@@ -5,11 +5,12 @@ not, the right way on is the first machine alone, because its program is the one
 
 | What may differ | Where it is compared | When |
 |---|---|---|
+| the data, code and arguments | `setups.py` | in `prepare` |
 | the optimizers' state | `comparisons.py` | before the first update |
 | the model's code, or a library's loss | `trial_comparison.py` | before it too, and at doubling intervals |
 | the script's loss, inputs and clipping | `split/sharing/loss_record.py` | in every step |
-| every element of the inputs | `loop/same_inputs.py` | in the first steps, and in every hundredth |
-| the weights | `loop/agreement.py` | at growing intervals |
+| every element of the inputs | `split/loop/same_inputs.py` | in the first steps, and in every hundredth |
+| the weights | `split/loop/agreement.py` | at growing intervals |
 | the program's branches | `split/link_mesh.py` | in every operation |
 
 Start with `comparisons.py`, which turns each difference into a finding. `likely_causes.py` words its message.

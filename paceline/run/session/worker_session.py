@@ -106,9 +106,9 @@ class Session:
         self._owns_lifecycle = lifecycle is None
         self._parts = parts = WorkerParts()
         if mesh is not None:
-            from paceline.run.session.split_worker_parts import SplitWorkerParts  # DTensor is slow to import.
+            from paceline.run.session.split_worker_parts import parts_of_rank  # DTensor is slow to import.
 
-            self._parts = parts = SplitWorkerParts(mesh, log)
+            self._parts = parts = parts_of_rank(mesh, log)
             mesh.first_failure.memory.restarts = spec.memory_restarts
             mesh.circumstances.precautions = frozenset(spec.precautions)
             mesh.circumstances.may_restart = spec.may_return

@@ -36,8 +36,6 @@ def local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
         if any(mesh.all_gather("free memory", needed > free)):
             what = f"{coupling}, and the stages lack the memory to step all weights"
             raise OptimizerError(what, f"{ELEMENTWISE}, or machines with more memory")
-        if split.adaptive is not None:
-            split.adaptive.profiles.pipeline_drawback = coupling
     for each in found.values():
         each.start()
     return found

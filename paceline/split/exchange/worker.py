@@ -15,9 +15,6 @@ from paceline import job as jobs
 from paceline.client.connection import Client
 from paceline.errors import OptimizerError
 from paceline.job import Job
-from paceline.machines.exchange.solo_state import SoloState
-from paceline.machines.exchange.stage_files import StageFiles
-from paceline.machines.exchange.step_reports import MachinesExchange
 from paceline.model import scratch
 from paceline.model.serialization.model_checkpoint import ModelWriter
 from paceline.model.serialization.tensor_writer import Destination
@@ -33,7 +30,6 @@ from paceline.split.exchange.sharded import SingleWorkerOperations
 from paceline.split.exchange.state_view import StateView
 from paceline.split.exchange.weights_file import WeightsFile
 from paceline.split.exchange.whole_model import WholeModel
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.split_model import SplitModel
 from paceline.store.events.time_breakdown import Meter
 from paceline.train.exchange.interfaces import Contribution, Exchange, JoinResult, StepResult, check_finite
@@ -61,19 +57,14 @@ class SplitExchange(Exchange):
     All ranks call `join` and `contribute`. The other methods may also be called by the leader alone, inside `lead`.
     """
 
+    reads_only_grad = True
+
     def __init__(self, job: Job, client: Client, meter: Meter, commands: Commands) -> None:
         self.steps: list[int] = []
         self.steps_locally = job.uses_local_steps
         self._job, self._client, self._meter, self._commands = job, client, meter, commands
         self._is_leader = commands.mesh.is_leader
-        self.inspections: Sequence[Inspection] = ()
-        """Every rank's result of `inspect`, if the caller has shared them for the next `contribute`."""
-        self.on_state_access: Callable[[], None] = lambda: None
-        """Is called before the script can change an optimizer's state outside a step."""
         self._leader_copy: LeaderCopy | None = None
-        self._solo_state: SoloState | None = None
-        self._own_state: dict[str, Any] = {}
-        """The components of the worker state that every rank saves for itself."""
         self._share_buffers: Callable[[], object] = lambda: None
         self._is_attached = self._has_joined = self._is_evaluation_abandoned = False
         self._is_state_for_all = True
@@ -84,7 +75,8 @@ class SplitExchange(Exchange):
 
     def attach(self, split: SplitModel) -> None:
         """Choose the inner exchange. Raises ModelError or OptimizerError if the job cannot train this model."""
-        job, commands, context = self._job, self._commands, (self._job, self._client, self._meter)
+        job = self._job
+        commands = self._commands
         refuse_embeddings(split.model, f"parallel = {job.parallel}", "use torch.nn.Embedding, which can be sharded")
         custom = local_optimizers(job, split)
         on_servers = not custom and steps_on_servers(job, split)
@@ -95,38 +87,28 @@ class SplitExchange(Exchange):
         self._take_edits = commands.register("edits of state", self._on_take_edits)
         if split.shared is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.share_loaded_buffers)
-        if split.adaptive is not None:
-            split.adaptive.arrangement.on_rearranged["optimizer state"] = whole.follow_machines
-        if split.takeover is not None and isinstance(split.mesh, LinkMesh):
-            self._solo_state = SoloState(self._shards, split.mesh)
-            split.takeover.on_done = self._on_takeover
-        if split.compression is not None and job.sum_codec != "none":
-            self._own_state = {"gradient sum": split.compression}
-        if split.memory is not None:
-            split.memory.state_bytes = self._shards.state_bytes
+        split.on_rearranged["optimizer state"] = whole.follow_machines
         self._inner: Exchange
         if on_servers and self._chooses_allreduce(split):
-            on_servers, context = False, (jobs.job(job, via="allreduce"), self._client, self._meter)
+            on_servers = False
+            job = jobs.job(job, via="allreduce")
         if on_servers or job.uses_local_steps:
             self._leader_copy = LeaderCopy(whole, commands)
             self._stepper = ShardStepper(self._leader_copy)
-            self._inner = create_exchange(*context, self._stepper)
-        elif job.backend.complete == "reported":
-            self._inner = MachinesExchange(*context, whole, commands)
-        elif job.max_workers == 1:
-            self._inner = AllReduceExchange(
-                self._client, self._meter, SingleWorkerOperations(*context, whole, commands)
-            )
+            self._inner = create_exchange(job, self._client, self._meter, self._stepper)
         else:
-            if split.pipeline is not None:
-                split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
-            self._inner = AllReduceExchange(self._client, self._meter, SplitAllReduce(*context, whole, commands))
+            self._inner = self._exchange_of_shards(job, split)
         self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
         self.is_replaceable = self._inner.is_replaceable
 
-    def _on_takeover(self) -> None:
-        self._commands.is_abandoned = False  # No rank is left that could be out of step.
-        self._whole.follow_machines(is_renumbered=True)
+    def _exchange_of_shards(self, job: Job, split: SplitModel) -> Exchange:
+        """Return the inner exchange of ranks that step their own shards."""
+        parts = job, self._client, self._meter, self._whole, self._commands
+        if job.max_workers == 1:
+            return AllReduceExchange(self._client, self._meter, SingleWorkerOperations(*parts))
+        if split.pipeline is not None:
+            split.pipeline.disable_balancing()  # Measurements would give each worker its own cuts.
+        return AllReduceExchange(self._client, self._meter, SplitAllReduce(*parts))
 
     def _chooses_allreduce(self, split: SplitModel) -> bool:
         """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""
@@ -252,14 +234,14 @@ class SplitExchange(Exchange):
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def contribute(self, contribution: Contribution) -> StepResult:
+        self._whole.refresh_locally()
+        found = self._commands.agree("optimizer.step()", lambda: self._inspect(contribution.part))
+        return self._apply(contribution, found)
+
+    def _apply(self, contribution: Contribution, found: Sequence[Inspection]) -> StepResult:
+        """Make the update, given every rank's inspection."""
         assert contribution.gradients is None
         assert not contribution.co_clipped
-        self._close_solo_state()
-        found = self.inspections
-        self.inspections = ()
-        if not found:
-            self._whole.refresh_locally()
-            found = self._commands.agree("optimizer.step()", lambda: self._inspect(contribution.part))
         has_other_settings = len({settings for settings, _ in found}) > 1
         if has_other_settings and not self._can_follow_leader(contribution.part):
             raise OptimizerError(
@@ -279,8 +261,8 @@ class SplitExchange(Exchange):
         return result if bad is None else dataclasses.replace(result, discarded=True)
 
     def _can_follow_leader(self, optimizer_index: int) -> bool:
-        """Machines act as the first one's process, so its settings count, as when a schedule follows the clock."""
-        return self._job.machines > 1 and optimizer_index not in self._shards.custom
+        """Return whether the leader's settings count if the ranks have different ones."""
+        return False
 
     def _leaders_settings(self, optimizer_index: int) -> Sequence[Mapping[str, Any]]:
         """Return the hyperparameters of the leader's optimizer. All ranks call this."""
@@ -298,11 +280,6 @@ class SplitExchange(Exchange):
                     values = f"{first[key]} on rank 0 and {group.get(key)} on rank {rank}"
                     return f": the {key} of param group {index} is {values}"
         return ""
-
-    def inspect(self, optimizer_index: int) -> Inspection:
-        """Do this rank's check of the next step early, so that the result can travel with another message."""
-        self._whole.refresh_locally()
-        return self._inspect(optimizer_index)
 
     def _inspect(self, optimizer_index: int) -> Inspection:
         self._shards.check_identity()
@@ -342,7 +319,6 @@ class SplitExchange(Exchange):
         return int(self._read_status()[0])
 
     def optimizer_state(self, optimizer_index: int) -> defaultdict[Tensor, Any]:
-        self.on_state_access()
         custom = self._shards.custom.get(optimizer_index)
         is_open = optimizer_index in self._view.open_optimizers if custom is None else custom.is_open
         if not is_open:
@@ -352,11 +328,6 @@ class SplitExchange(Exchange):
 
     def _show_state(self, optimizer_index: int) -> None:
         """Put the state of all ranks into the script's optimizer."""
-        self._shards.split.check_has_stages("the optimizer's state")
-        if self._solo_state is not None and self._commands.mesh.meetings.is_solo:
-            self._solo_state.open(optimizer_index)
-            return
-        self._close_solo_state()
         if (custom := self._shards.custom.get(optimizer_index)) is not None:
             self._whole.refresh_locally()
             custom.open_state(self._is_state_for_all)
@@ -364,8 +335,7 @@ class SplitExchange(Exchange):
             self._commands.lead(lambda: self._open_state(optimizer_index), None, "optimizer.state")
 
     def _close_solo_state(self) -> None:
-        if self._solo_state is not None:
-            self._solo_state.close()
+        """Drop the copies of optimizer state that one rank has read without the others. Only machines can do that."""
 
     @contextlib.contextmanager
     def state_only_on_leader(self) -> Iterator[None]:
@@ -384,7 +354,6 @@ class SplitExchange(Exchange):
                 each.close_state()
 
     def switching_mode(self, optimizer_index: int, call: str) -> contextlib.AbstractContextManager[object]:
-        self.on_state_access()
         if (custom := self._shards.custom.get(optimizer_index)) is None:
             return super().switching_mode(optimizer_index, call)
         self._close_solo_state()
@@ -430,25 +399,8 @@ class SplitExchange(Exchange):
     def snapshot(self) -> tuple[ModelWriter | None, float]:
         return self._lead("checkpoint", self._inner.snapshot) or (None, 0.0)
 
-    def save_stages(self, number: int) -> m.CheckpointSaved | None:
-        if not self._job.backend.saves_stages:
-            return None
-        return self._lead("checkpoint", lambda: self._inner.save_stages(number), m.CheckpointSaved | None)
-
-    @property
-    def stage_files(self) -> StageFiles | None:
-        """The checkpoints of the model, if the machines step it themselves and save it in stages."""
-        return self._inner.files if isinstance(self._inner, MachinesExchange) else None
-
-    @property
-    def is_state_open(self) -> bool:
-        """Whether the script has the optimizer's state, and may have made edits that the next step takes over."""
-        is_solo_open = self._solo_state is not None and self._solo_state.is_open
-        is_custom_open = any(each.is_open for each in self._shards.custom.values())
-        return bool(self._view.open_optimizers) or is_solo_open or is_custom_open
-
     def stateful(self) -> dict[str, Any]:
-        return {name: self._led_state(name) for name in self._read_status()[2]} | self._own_state
+        return {name: self._led_state(name) for name in self._read_status()[2]}
 
     def _led_state(self, name: str) -> LedState:
         return LedState(

@@ -5,15 +5,13 @@ from typing import Any
 
 import msgspec
 
-from paceline.errors import DataError, ModelError, ScriptError
+from paceline.errors import ModelError
 from paceline.job import Job
-from paceline.machines.joining.group import MachineRefused
-from paceline.machines.same_result.comparisons import SameResult
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import setups, weights
 from paceline.protocol.agreement.mismatch import Difference
 from paceline.protocol.agreement.random_numbers import RandomStateComparison
-from paceline.split.loop.same_inputs import first_readers
+from paceline.split.loop.same_inputs import DifferenceHandler, first_readers
 from paceline.split.mesh import RankMesh
 from paceline.split.shards import ParameterShard
 from paceline.split.split_model import SplitModel
@@ -26,38 +24,18 @@ OWN_EDIT = (
 )
 
 
-def can_replace_machine(job: Job) -> bool:
-    return job.machines > 1 and job.is_open and job.when_lost != "stop"
-
-
 def compare_setups(mesh: RankMesh, job: Job, setup: m.Setup) -> None:
-    """Warn of ranks that differ from most others, or raise the error. All ranks call this.
-
-    A machine with other data, code or arguments is refused alone, and the others wait for a replacement.
-    """
-    if job.machines == 1 and mesh.rank not in first_readers(mesh):  # It is sent the batches that it loads differently.
+    """Warn of ranks that differ from the first, or raise the error. All ranks call this."""
+    if mesh.rank not in first_readers(mesh):  # It is sent the batches that it loads differently.
         setup = msgspec.structs.replace(setup, data=None)
-    ranks: list[m.Setup] = mesh.all_gather("prepare()", setup, m.Setup)
-    role = "machine" if job.machines > 1 else "rank"
-
-    def differences_from(first: int) -> list[Difference]:
-        others = (rank for rank in range(mesh.size) if rank != first)
-        return [each for rank in others for each in setups.differences(ranks[first], ranks[rank], (first, rank), role)]
-
-    def refused(found: list[Difference]) -> set[int]:
-        return {each.ranks[1] for each in found if each.is_fatal and each.stops(job.on_mismatch)}
-
-    found = differences_from(0)
-    if refused(found) and can_replace_machine(job):
-        found = min(map(differences_from, range(mesh.size)), key=lambda each: len(refused(each)))
-        if mesh.rank not in refused(found):
-            mesh.barrier("prepare()")  # It ends with the failure of the refused machine.
-        try:
-            next(each for each in found if each.ranks[1] == mesh.rank).warning(job.on_mismatch)
-        except (DataError, ScriptError) as error:
-            raise MachineRefused(error.what, error.fix) from None
-    for difference in found:
+    for difference in differences_from(mesh.all_gather("prepare()", setup, m.Setup), 0, "rank"):
         notice(difference.warning(job.on_mismatch))
+
+
+def differences_from(ranks: Sequence[m.Setup], first: int, role: str) -> list[Difference]:
+    """Return how the others' setups differ from that of the rank `first`. The messages call a rank its `role`."""
+    others = (rank for rank in range(len(ranks)) if rank != first)
+    return [each for rank in others for each in setups.differences(ranks[first], ranks[rank], (first, rank), role)]
 
 
 def compare_random_states(mesh: RankMesh, job: Job, hashes: Sequence[dict[str, str]]) -> None:
@@ -83,8 +61,10 @@ class ReplicatedTensors:
             return None
         return self._sampler.take(step, [each.value if each.is_held else None for each in _replicated(split)])
 
-    def compare(self, split: SplitModel, step: int, shared: Sequence[Any], machines: SameResult | None) -> None:
-        """Act on all ranks if their samples differ. `machines` reports that as a finding, and other ranks warn."""
+    def compare(
+        self, split: SplitModel, step: int, shared: Sequence[Any], on_difference: DifferenceHandler | None
+    ) -> None:
+        """Act on all ranks if their samples differ. Without a handler, they warn."""
         if None in shared:
             return
         samples, shards = msgspec.convert(shared, list[m.WeightSample]), _replicated(split)
@@ -94,8 +74,8 @@ class ReplicatedTensors:
                 found = [shards[i].name for i in weights.differing(samples[first], sample) if primaries[i] == first]
                 if names := [name for name in found if name not in self._reported]:
                     self._reported.update(names)
-                    if machines is not None:
-                        machines.report(
+                    if on_difference is not None:
+                        on_difference(
                             rank, f"has other values in {weights.listed(names)}", self._agreed_at, fix=OWN_EDIT
                         )
                         continue

@@ -3,34 +3,23 @@
 All ranks must take their snapshots at the same batch. But only rank 0, the *leader*, hears from the coordinator that a
 checkpoint is due, so it decides for the *followers*. They send it their states, and it writes them into one file.
 `lead(function, type, name)` runs a function on the leader while the followers serve it, and is a collective.
-
-If the ranks are machines whose number may change, the leader also copies its state at the start of every step. With
-that copy, `StepStarts` can write a checkpoint after another machine was lost.
 """
 
-import contextlib
 import functools
-import time
-from collections.abc import Callable, Sequence, Sized
 from typing import Any
 
 import torch
 
 from paceline.client.run_files import RunFolder
 from paceline.errors import SaveError
-from paceline.job import Job
-from paceline.machines.exchange.step_start import StepStarts
 from paceline.model.serialization.state_dicts import EncodedState
 from paceline.model.tensor_bytes import from_bytes
-from paceline.protocol import messages as m
-from paceline.split.exchange.worker import SplitExchange
 from paceline.split.loop.client import SplitClient
 from paceline.split.mesh import RankMesh
 from paceline.store.events.event_log import EventLog
-from paceline.train.exchange.interfaces import Exchange
 from paceline.train.resume import rank_states
-from paceline.train.resume.checkpointer import Checkpointer, keep_nothing
-from paceline.train.resume.components import ERROR_FEEDBACK, Components
+from paceline.train.resume.checkpointer import Checkpointer
+from paceline.train.resume.components import Components
 from paceline.train.resume.replay import Replay
 
 SNAPSHOT = "a snapshot of the worker state"
@@ -44,7 +33,7 @@ def rank_layout(mesh: RankMesh) -> rank_states.RankLayout:
 
 
 class SplitCheckpointer(Checkpointer):
-    """All ranks must use `is_due`, `flush_if_final`, `snapshot`, `submit` and `copy_step_start` together."""
+    """All ranks must use `is_due`, `flush_if_final`, `snapshot` and `submit` together."""
 
     def __init__(
         self,
@@ -56,26 +45,13 @@ class SplitCheckpointer(Checkpointer):
         replay: Replay,
         saves: bool,
     ) -> None:
-        self._split_client = client
         self._mesh = client.mesh
         self._lead = client.commands.lead
         self._layout = rank_layout(client.mesh)
         self._may_be_due = False
         """Whether a checkpoint was due at the end of the last `lead`. Other batches need no collective."""
-        self._step_starts: StepStarts | None = None
-        """Only a range of `machines` has them."""
         super().__init__(rank, client, log, folder, components, replay, saves)
         client.commands.share("checkpoint", read=self._publish_due, write=self._adopt_due)
-
-    def attach(
-        self, exchange: Exchange, optimizers: Sequence[torch.optim.Optimizer], job: Job, has_loader: bool
-    ) -> None:
-        super().attach(exchange, optimizers, job, has_loader)
-        if job.has_elastic_machines:
-            assert isinstance(exchange, SplitExchange)
-            if self._step_starts is None:
-                self._step_starts = StepStarts(self._split_client, self._offer_step_start)
-            self._step_starts.attach(exchange)
 
     # Deciding together ------------------------------------------------------------------------------------------------
 
@@ -136,36 +112,3 @@ class SplitCheckpointer(Checkpointer):
         if mesh.is_leader or not shared:
             return state
         return rank_states.without(state, shared)
-
-    # Saving without a lost machine ------------------------------------------------------------------------------------
-
-    def copy_step_start(self, position: Callable[[], Any], loader: Sized, drawn: int) -> Callable[[], None]:
-        step_starts = self._step_starts
-        if step_starts is None or self._mesh.size == 1 or self._replay.is_active or self.refusal:
-            return keep_nothing
-        start = step_starts.copy(lambda: self._own_state_dict(position()))
-        if start is None:
-            return keep_nothing
-        with contextlib.suppress(TypeError):  # The loader may have no length.
-            # If a batch is sure to follow, the copy counts at once. A due snapshot comes before that batch, and would
-            # wait for a lost machine.
-            if drawn < len(loader):
-                step_starts.keep(start)
-                return keep_nothing
-        return functools.partial(step_starts.keep, start)
-
-    def _own_state_dict(self, position: Any) -> dict[str, Any]:
-        """Return this rank's state. It leaves out the error feedback, which is as large as the gradients."""
-        state = self._components.state_dict(position)
-        for name in ERROR_FEEDBACK:
-            state["parts"].pop(name, None)
-        return state
-
-    def _on_due(self, server: int, message: m.CheckpointDue, payload: memoryview) -> None:
-        super()._on_due(server, message, payload)
-        if message.alone and self._step_starts is not None:
-            self._capture_began_s = time.monotonic()
-            self._step_starts.save_alone(message.number)
-
-    def _offer_step_start(self, state: EncodedState, stages: m.CheckpointSaved) -> None:
-        self._offer(self._capture(state, stages), edits=0.0)

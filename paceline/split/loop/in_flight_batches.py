@@ -12,15 +12,12 @@ from msgspec import Struct
 from torch import nn
 
 from paceline.errors import DataError
-from paceline.model.serialization import state_dicts
 from paceline.protocol import messages as m
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.loop import same_inputs
 from paceline.split.loop.batch_weight import BatchWeight
 from paceline.split.loop.client import SplitClient
 from paceline.split.loop.metrics import LogCall, write_means
 from paceline.store.events.event_log import EventLog
-from paceline.train import rng_state
 from paceline.train.data.batch_history import BatchHistory
 from paceline.train.data.batch_weigher import BatchWeigher
 from paceline.train.data.gradient_tracker import GradientTracker, SparseArrivals
@@ -135,8 +132,6 @@ class SplitInFlightBatches(InFlightBatches):
         self.rank_weight = BatchWeight(self._mesh.index("fsdp"))
         self.model_calls = same_inputs.ModelCalls(self._mesh)
         self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
-        self._offers = same_inputs.BatchOffers()
-        self._sent_random_states: tuple[object, ...] = ()
         self._readers = same_inputs.first_readers(self._mesh)
         self.weigher = PooledWeigher(self.history, self.rank_weight, self._readers)
         self._logged: list[LogCall] = []
@@ -220,23 +215,24 @@ class SplitInFlightBatches(InFlightBatches):
         self.history.poll()
 
     def receive(self, batch: Any, examples: int | None, grant: int | None, order_digest: str) -> Any:
-        mesh, is_shared = self._mesh, self._mesh.size > len(self._readers)
-        hashes = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())] if is_shared else [0, 0]
+        return self._receive_together(batch, self._describe(batch, examples, order_digest), grant)
+
+    def _describe(self, batch: Any, examples: int | None, order_digest: str) -> list[Any]:
+        """Return the size of a new batch, the hash of the data's order, and the `_hashes`."""
+        is_shared = self._mesh.size > len(self._readers)
+        hashes = self._hashes(batch) if is_shared else [0, 0]
         size = 0 if examples == 0 else self.weigher.size_of(batch, examples)
-        own = [size, order_digest, *hashes]
-        is_settled = not (self.model_calls.passes or any(each.reached for each in self.history.batches))
-        if mesh.backlog.is_accumulating:
+        if self._mesh.backlog.is_accumulating:
             self._count_alone()
-        if isinstance(mesh, LinkMesh) and (
-            is_settled or mesh.backlog.is_accumulating
-        ):  # The next pooling is soon enough for the observations.
-            if not is_shared:
-                return self._add_pooled(batch, [size], grant)
-            offer = self._offers.offer(batch) if mesh.is_leader else None
-            first, offer = mesh.broadcast([own, offer], name="the next batch")
-            if offer is not None:
-                batch = self._offers.adopt(offer, batch, own[2] != first[2], own[3] != first[3])
-                return self._add_pooled(batch, [first[0]], grant)
+        return [size, order_digest, *hashes]
+
+    def _hashes(self, batch: Any) -> list[int]:
+        """Return the hashes of a batch and of the CPU's random state."""
+        return [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
+
+    def _receive_together(self, batch: Any, own: list[Any], grant: int | None) -> Any:
+        """Compare all ranks' descriptions of the batch, which takes a round trip, and record it."""
+        mesh = self._mesh
         share = mesh.all_gather if mesh.backlog.is_accumulating else self.pool
         sizes, orders, batches, rngs = zip(*share("the next batch", own), strict=True)
         if len({orders[rank] for rank in self._readers}) > 1:
@@ -248,42 +244,9 @@ class SplitInFlightBatches(InFlightBatches):
         return self._add_pooled(self._aligned(batch, batches, rngs), sizes, grant)
 
     def align(self, batch: Any) -> Any:
-        mesh = self._mesh
-        if mesh.size == len(self._readers):
+        if self._mesh.size == len(self._readers):
             return batch
-        own = [same_inputs.checksum(each) for each in (batch, torch.get_rng_state())]
-        if isinstance(mesh, LinkMesh):
-            offer = self._offers.offer(batch) if mesh.is_leader else None
-            states = self._changed_random_states(mesh.meetings.may_have_drawn)
-            mesh.meetings.may_have_drawn = False
-            first, offer, states = mesh.broadcast([own, offer, states], name="the next batch")
-            self._adopt_random_states(states)
-            if offer is not None:
-                return self._offers.adopt(offer, batch, own[0] != first[0], own[1] != first[1])
-        return self._aligned(batch, *zip(*mesh.all_gather("the next batch", own), strict=True))
-
-    def share_random_states(self) -> None:
-        """Give all machines the leader's states, which code under a main-process guard may have advanced."""
-        self._adopt_random_states(self._mesh.broadcast(self._encode_random_states(), name="the next epoch"))
-
-    def _changed_random_states(self, are_needed: bool) -> bytes:
-        """Return the leader's states if it has drawn since the last batch, because it may have done so alone."""
-        if not self._mesh.is_leader:
-            return b""
-        now = rng_state.fingerprint(rng_state.states(with_devices=self.model_calls.have_like_devices))
-        has_changed = now != self._sent_random_states
-        self._sent_random_states = now
-        return self._encode_random_states() if has_changed or are_needed else b""
-
-    def _encode_random_states(self) -> bytes:
-        if not self._mesh.is_leader:
-            return b""
-        states = rng_state.states(with_devices=self.model_calls.have_like_devices)
-        return state_dicts.EncodedState(states, "the random states").to_bytes()
-
-    def _adopt_random_states(self, encoded: bytes) -> None:
-        if encoded and not self._mesh.is_leader:
-            rng_state.restore(state_dicts.from_bytes(encoded))
+        return self._aligned(batch, *zip(*self._mesh.all_gather("the next batch", self._hashes(batch)), strict=True))
 
     def _aligned(self, batch: Any, batches: Sequence[int], rngs: Sequence[int]) -> Any:
         """Take the first reader's random state and batch, if the ranks' hashes of them differ."""

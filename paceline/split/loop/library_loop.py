@@ -1,71 +1,21 @@
 """What a split worker does for the loop of a library, such as Hugging Face's Trainer."""
 
-import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from torch import Tensor
-
-from paceline.machines.choice.adaptive_model import AdaptiveModel
-from paceline.machines.turns.black_box import LibraryPass
-from paceline.machines.turns.evaluation import EvaluationInTurns
-from paceline.machines.turns.rotation import size_of
-from paceline.model import trees
 from paceline.model.passes.trials import is_auditing
-from paceline.split.link_mesh import LinkMesh
-from paceline.split.loop.in_flight_batches import SplitInFlightBatches
-from paceline.split.loop.same_inputs import OFFER_BYTES
 from paceline.split.loop.step import SplitStepper
-from paceline.split.meetings import Phase
-from paceline.train.context import WorkerContext
 from paceline.train.library_loop import RunLoop
 
 
 class SplitLoop(RunLoop):
-    """Offers the library's passes to the split model, so that machines can take turns. See `LibraryLoop`."""
+    """Tells a pipeline how many passes a step has. See `LibraryLoop`."""
 
     _stepper: SplitStepper
-    _in_flight: SplitInFlightBatches
-
-    @property
-    def _adaptive(self) -> AdaptiveModel | None:
-        """What shares the work among machines. It is None before `prepare`, and if the job fixes the split."""
-        return None if self._context.model is None else self._stepper.split.adaptive
 
     def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
-        if self._context.model is None:
-            return
-        split = self._stepper.split
-        if split.shared is not None:
-            split.shared.gradients.expected_passes = count
-            if split.adaptive is not None:
-                split.adaptive.expect_passes(count, [size_of(batch) for batch in batches])
-
-    def take_pass(self, batch: Any) -> LibraryPass | None:
-        adaptive = self._adaptive
-        if adaptive is None:
-            return None
-        # Machines meet to compare a large batch. Unless the library has read the step's batches ahead, only the
-        # careful path overlaps those waits, with its queued backward passes.
-        is_large = sum(each.nbytes for each in trees.dense_tensors(batch)) > OFFER_BYTES
-        if is_large and not adaptive.arrangement.pass_sizes:
-            return None
-        taken = adaptive.take_pass(batch)
-        if taken is not None:
-            # Only the owner's hooks will see the model's call, and all machines must count it alike.
-            taken.scope.enter_context(self._in_flight.model_calls.as_one_pass(batch))
-        return taken
-
-    def share_evaluation(self) -> EvaluationInTurns | None:
-        adaptive = self._adaptive
-        return None if adaptive is None else adaptive.share_evaluation()
-
-    def compute_loss(self, function: Callable[[Any], Tensor], batch: Any) -> Tensor:
-        adaptive = self._adaptive
-        if adaptive is None:
-            return function(batch)
-        with self._in_flight.model_calls.as_one_pass(batch):
-            return adaptive.library_loss(function, batch)
+        if self._context.model is not None and self._stepper.split.shared is not None:
+            self._stepper.split.shared.gradients.expected_passes = count
 
     @property
     def is_in_trial(self) -> bool:
@@ -74,60 +24,3 @@ class SplitLoop(RunLoop):
     @property
     def has_deferred_gradients(self) -> bool:
         return self._context.model is not None and self._stepper.split.mesh.backlog.is_accumulating
-
-
-class MachinesLoop(SplitLoop):
-    """The loop on `machines`, where the program may guard code for its main process, and outlive the others.
-
-    It adds the solo calls of `machines/solo/`. Inside one, this machine acts as the only process.
-    """
-
-    def __init__(self, context: WorkerContext, stepper: SplitStepper, mesh: LinkMesh) -> None:
-        super().__init__(context, stepper, rank=0, world=1)
-        self._meetings = mesh.meetings
-
-    def begin_training(self) -> None:
-        self._meetings.enable()
-        self._continue_training()
-
-    def begin_epoch(self) -> None:
-        self._continue_training()
-        self._in_flight.share_random_states()
-
-    def _continue_training(self) -> None:
-        self._meetings.phase = Phase.TRAINING
-        if self._context.model is not None:
-            self._stepper.split.check_has_stages("more training")
-
-    def end_training(self, is_certain: bool) -> None:
-        if self._stepper.count:
-            audits = self._stepper.split.mesh.closing_audits
-            if is_certain and audits.are_pending:  # A program may end its training under a main-process guard.
-                self._meetings.run("the end of training", functools.partial(audits.run, is_last_chance=True))
-            self._meetings.phase = Phase.OVER if is_certain else Phase.PAUSED
-
-    @property
-    def has_only_copy(self) -> bool:
-        shared = None if self._context.model is None else self._stepper.split.shared
-        return shared is None or not shared.placement.sharers
-
-    def expect_examples(self, examples: int | None) -> None:
-        super().expect_examples(examples)
-        self._meetings.is_in_batch = examples is not None
-
-    def maybe_solo[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = True) -> Result:
-        return self._meetings.run(name, function, can_repeat)
-
-    def align(self, batch: Any) -> Any:
-        return batch if self._meetings.is_solo else super().align(batch)
-
-    def from_all_ranks(self, value: Any) -> list[Any]:
-        if self._meetings.is_solo:
-            return [value]
-        return self._meetings.surviving(functools.partial(super().from_all_ranks, value))
-
-    def from_leader(self, value: Any) -> Any:
-        return value if self._meetings.is_solo else super().from_leader(value)
-
-    def share_evaluation(self) -> EvaluationInTurns | None:
-        return None if self._meetings.is_solo else super().share_evaluation()

@@ -1,7 +1,6 @@
 """The work of `prepare` on a split worker: split the model, and shard the loader among the fsdp ranks."""
 
 import contextlib
-import functools
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -12,15 +11,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.errors import DataError
-from paceline.machines.choice.repeated_work import RepeatedWork
-from paceline.machines.joining.group import MachineRefused
-from paceline.machines.same_result.comparisons import SameResult
 from paceline.model.passes.forward_wrapper import remove_wrappers
 from paceline.model.tensor_bytes import remove_gradient_hooks
 from paceline.protocol import messages as m
 from paceline.split.exchange.worker import SplitExchange
-from paceline.split.link_mesh import LinkMesh
-from paceline.split.loop.agreement import can_replace_machine, compare_setups
+from paceline.split.loop.agreement import compare_setups
 from paceline.split.loop.clipping import SplitClipper
 from paceline.split.loop.immediate_clipping import ImmediateClipper
 from paceline.split.loop.in_flight_batches import PooledTracker, SplitInFlightBatches
@@ -30,7 +25,7 @@ from paceline.split.split_model import SplitModel
 from paceline.train.context import WorkerContext
 from paceline.train.data.batch_sources import BatchSource, FsdpSlice
 from paceline.train.data.loader_state import END
-from paceline.train.device import describe_devices, warn_of_shared_device
+from paceline.train.device import describe_devices
 from paceline.train.optim.accumulation import Window
 from paceline.train.optim.loss_scaling import LossScaler
 from paceline.train.optim.sparse_gradients import SparseGradients
@@ -72,11 +67,6 @@ class SplitPreparation(Preparation):
 
     def _make_source(self) -> BatchSource:
         source = super()._make_source()
-        in_flight = self._context.in_flight
-        assert isinstance(in_flight, SplitInFlightBatches)
-        if self._context.job.is_pooled:
-            source.draws.is_enabled = True
-            source.draws.share_states = in_flight.share_random_states
         return PerRankSource(source.loader, self._mesh) if self._per_rank else source
 
     def _describe_devices(self) -> m.Devices | None:
@@ -91,13 +81,11 @@ class SplitPreparation(Preparation):
         context = self._context
         if context.client.setup is None:
             return
-        if can_replace_machine(context.job):
-            try:  # The checkpoint tells which of two machines has the run's data.
-                self._fingerprint.load_state_dict(context.state.replay.saved_data)
-            except DataError as error:
-                raise MachineRefused(error.what, error.fix) from None
         data = self._fingerprint.sample if self._shares_data() else None
-        compare_setups(self._mesh, context.job, replace(context.client.setup, data=data))
+        self._compare_setups(replace(context.client.setup, data=data))
+
+    def _compare_setups(self, setup: m.Setup) -> None:
+        compare_setups(self._mesh, self._context.job, setup)
 
     def _set_up_model(self) -> None:
         """In a later training phase, the model is split already."""
@@ -109,41 +97,33 @@ class SplitPreparation(Preparation):
         self._context.exchange.attach(self._stepper.split)
 
     def _transform_model(self) -> None:
-        context, stepper, job = self._context, self._stepper, self._context.job
-        in_flight, exchange, cleanup = context.in_flight, context.exchange, context.cleanup
+        in_flight = self._context.in_flight
         assert isinstance(in_flight, SplitInFlightBatches)
+        self._split_and_attach(in_flight)
+        self._patch_script(in_flight)
+
+    def _split_and_attach(self, in_flight: SplitInFlightBatches) -> None:
+        """Split the model, and hand it to the stepper and the exchange."""
+        stepper = self._stepper
+        exchange = self._context.exchange
+        cleanup = self._context.cleanup
         assert isinstance(exchange, SplitExchange)
         remove_wrappers(self._model)
         stepper.statistics.watch(self._model)
-        if isinstance(self._mesh, LinkMesh) and self._mesh.size > 1 and job.on_mismatch != "ignore":
-            stepper.same_result = SameResult(self._mesh, job, self._model, self._optimizers)
-        split = stepper.split = SplitModel(self._model, self._optimizers, self._mesh, job, in_flight.rank_weight.use)
+        split = stepper.split = self._split_model(in_flight)
         cleanup.callback(remove_gradient_hooks, [shard.parameter for shard in split.shards])
         split.averaging_buffers = stepper.checks.buffers.averaging
         exchange.attach(split)
-        if split.memory is not None and self._mesh.device.type != "cpu":
-            warn_of_shared_device(split.memory.places, self._mesh.rank)
         if split.shared is not None:
             split.shared.steps = lambda: stepper.count
             cleanup.enter_context(backward_passes.surrounding(split.shared.script_backward))
-            if stepper.same_result is not None:
-                stepper.same_result.watch(split.shared, self._is_in_loop)
-        if (adaptive := split.adaptive) is not None:
-            cleanup.callback(adaptive.frozen.close)
-            while stepper.frozen_models:
-                adaptive.frozen.add(stepper.frozen_models.pop(0))
-        if adaptive is not None and adaptive.chooser is not None:
-            adaptive.is_representative = self._is_in_loop
-            adaptive.chooser.announcer.on_event = functools.partial(
-                context.log.write, "arrangement", is_joined=job.is_open
-            )
-            if self._mesh.size == 1:
-                adaptive.chooser.announcer.on_only_machine()
-        has_peers = job.is_pooled and self._mesh.size > 1
-        if job.command and has_peers and self._mesh.is_leader and split.shared is not None:
-            fits_whole = split.memory is not None and split.memory.fits_whole()
-            on_event = functools.partial(context.log.write, "repeated_work")
-            stepper.repeated_work = RepeatedWork(split.shared, adaptive, job, fits_whole, on_event)
+
+    def _patch_script(self, in_flight: SplitInFlightBatches) -> None:
+        """Make the script's clipping, model calls and loss scaling act on all ranks."""
+        stepper = self._stepper
+        split = stepper.split
+        job = self._context.job
+        cleanup = self._context.cleanup
         stepper.clipper = SplitClipper(stepper.windows, job, split)
         stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
@@ -161,16 +141,11 @@ class SplitPreparation(Preparation):
         gradients = loss_scaling.SplitGradients(split.finish_gradients, self._on_any_rank, self._on_unscaled)
         cleanup.enter_context(loss_scaling.deciding_together(parameters, gradients))
 
-    def _on_unscaled(self, scaler: Any, parameters: list[Tensor], has_overflowed: bool) -> None:
-        split = self._stepper.split
-        if split.compression is not None:
-            split.compression.follow_loss_scale(scaler.get_scale)
-            if has_overflowed:
-                split.compression.on_rejected(shard.parameter for shard in split.shards_of(parameters))
+    def _split_model(self, in_flight: SplitInFlightBatches) -> SplitModel:
+        return SplitModel(self._model, self._optimizers, self._mesh, self._context.job, in_flight.rank_weight.use)
 
-    def _is_in_loop(self) -> bool:
-        context = self._context
-        return not context.state.is_replaying and (context.loader is None or context.loader.is_iterating)
+    def _on_unscaled(self, scaler: Any, parameters: list[Tensor], has_overflowed: bool) -> None:
+        """Is called when the script's GradScaler has unscaled the gradients of these parameters."""
 
     def _on_any_rank(self, has_overflowed: bool) -> bool:
         return any(self._mesh.all_gather(OVERFLOW_CHECK, has_overflowed))

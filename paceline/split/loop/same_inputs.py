@@ -4,14 +4,12 @@ import contextlib
 import copy
 import zlib
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, Protocol
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from paceline.errors import DataError
-from paceline.machines.same_result.comparisons import SameResult
 from paceline.model import trees
 from paceline.model.serialization import state_dicts
 from paceline.model.serialization.state_dicts import EncodedState
@@ -30,8 +28,11 @@ FIRST_STEPS, EVERY_STEPS = 10, 100
 
 DUPLICATE_STEPS = 3
 
-OFFER_BYTES = 128 << 10
-"""Sending a batch of up to this size takes less time than asking whether another machine has the same."""
+
+class DifferenceHandler(Protocol):
+    """Acts on a difference between `rank` and the first rank, in place of the usual warning or error."""
+
+    def __call__(self, rank: int, predicate: str, last_right_step: int, detail: str = "", fix: str = "") -> None: ...
 
 
 def checksum(data: Any) -> int:
@@ -57,46 +58,21 @@ def mismatch(mesh: RankMesh, values: Sequence[Any]) -> tuple[int, int] | None:
 
 def align_rng(mesh: RankMesh) -> None:
     """Take the CPU's random states from the first rank that shares this one's batch. All ranks call this."""
-    rng_state.restore(_from_first_reader(mesh, _host_states()))
+    rng_state.restore(_from_first_reader(mesh, host_states()))
 
 
 def align_batch(mesh: RankMesh, batch: Any) -> Any:
     """Return a copy of `batch` with the tensors of the first rank that shares it. All ranks call this."""
-    return _with_tensors(batch, _from_first_reader(mesh, trees.dense_tensors(batch)))
+    return with_tensors(batch, _from_first_reader(mesh, trees.dense_tensors(batch)))
 
 
-class BatchOffers:
-    """The leader's small batches and its random states, which the other machines can adopt without asking."""
-
-    def __init__(self) -> None:
-        self._sent_states: object = None
-        self._received_states = b""
-
-    def offer(self, batch: Any) -> tuple[bytes, bytes] | None:
-        """Encode a small batch. The random states are often larger, so they are included only if they have changed."""
-        tensors = trees.dense_tensors(batch)
-        if sum(each.nbytes for each in tensors) > OFFER_BYTES:
-            return None
-        states, earlier = _host_states(), self._sent_states
-        numpy = [each.tobytes() if isinstance(each, np.ndarray) else each for each in trees.walk(states["numpy"])]
-        self._sent_states = bytes(as_bytes(states["torch"])), numpy, states["python"]
-        changed = b"" if self._sent_states == earlier else EncodedState(states, "batch").to_bytes()
-        return EncodedState(tensors, "batch").to_bytes(), changed
-
-    def adopt(self, offered: Sequence[bytes], batch: Any, has_other_batch: bool, has_other_rng: bool) -> Any:
-        """Take what differs from the leader's offer, and return the batch. Call this for every offer."""
-        tensors, states = offered
-        self._received_states = states or self._received_states
-        if has_other_rng:
-            rng_state.restore(state_dicts.from_bytes(self._received_states))
-        return _with_tensors(batch, state_dicts.from_bytes(tensors)) if has_other_batch else batch
-
-
-def _host_states() -> rng_state.States:
+def host_states() -> rng_state.States:
+    """Return the states of the CPU's random generators."""
     return rng_state.states(with_devices=False)
 
 
-def _with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:
+def with_tensors(batch: Any, shared: Sequence[Tensor]) -> Any:
+    """Return a copy of `batch` with the tensors that another rank has loaded."""
     own = trees.dense_tensors(batch)
     if len(own) != len(shared):
         raise DataError(f"ranks that share a batch loaded {len(shared)} and {len(own)} tensors", SEED_FIX)
@@ -185,15 +161,15 @@ class ModelCalls:
     def _on_gradient(self, _: Tensor) -> None:
         self.passes.add(current_graph_task_id())
 
-    def on_step(self, inputs: Sequence[int], steps: int, machines: SameResult | None) -> None:
+    def on_step(self, inputs: Sequence[int], steps: int, on_difference: DifferenceHandler | None) -> None:
         """Compare all ranks' hashes in the step that follows so many `steps`.
 
         Raises:
-            DataError: Ranks that share a batch have computed on different data. `machines` reports that as a finding.
+            DataError: Ranks that share a batch have computed on different data, and there is no handler.
         """
         self.inputs, self._steps, self._copies, copies = 0, self._steps + 1, [], self._copies
         if mismatch(self._mesh, inputs) is not None:
-            self._compare(copies, steps if self._agreed_at is None else self._agreed_at, machines)
+            self._compare(copies, steps if self._agreed_at is None else self._agreed_at, on_difference)
         if any(inputs):
             self._agreed_at = steps + 1
         self._duplicates += bool(inputs[0]) and self._mesh.parallel.fsdp > 1 and len(set(inputs)) == 1
@@ -203,12 +179,14 @@ class ModelCalls:
                 "worker.data_rank and worker.data_world"
             )
 
-    def _compare(self, tensors: Sequence[Tensor], last_right_step: int, machines: SameResult | None) -> None:
+    def _compare(
+        self, tensors: Sequence[Tensor], last_right_step: int, on_difference: DifferenceHandler | None
+    ) -> None:
         mesh, firsts = self._mesh, first_readers(self._mesh)
         ranks = mesh.all_gather("comparing the model's inputs", Inputs.summarize(tensors, mesh.device), Inputs)
         for rank, own in enumerate(ranks):
             first = firsts[mesh.index("fsdp", rank)]
-            if machines is None:
+            if on_difference is None:
                 input_differences.compare(ranks[first], own, (first, rank), self._unlike_draws)
             elif (found := input_differences.find_difference(ranks[first], own, self._unlike_draws)) is not None:
-                machines.report(rank, "gives the model different inputs", last_right_step, found.detail, found.fix)
+                on_difference(rank, "gives the model different inputs", last_right_step, found.detail, found.fix)

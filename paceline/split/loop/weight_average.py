@@ -28,8 +28,7 @@ class SplitWeightAverage(WeightAverage):
         self._on_leader: dict[str, Tensor] = {}
         self._gather_on_leader = commands.register(name, self._on_gather)
         super().__init__(split.model, decay, lambda: None)
-        if split.adaptive is not None:
-            split.adaptive.arrangement.on_rearranged[name] = self._follow
+        split.on_rearranged[name] = self._follow
 
     def _follow(self, is_renumbered: bool) -> None:
         """Move the averages to the weights' holders. All ranks call this."""

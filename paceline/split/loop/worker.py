@@ -6,28 +6,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from paceline.client.all_gather import all_gather, check_plain
 from paceline.errors import PacelineError, ScriptError
 from paceline.job import Job
 from paceline.model import trees
-from paceline.model.file_backed import file_backed_beyond
-from paceline.model.free_memory import free_bytes
 from paceline.model.serialization.tensor_writer import Destination
 from paceline.model.waiting_blocks import expecting_split
 from paceline.split.exchange.worker import SplitExchange
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.loop.client import SplitClient
 from paceline.split.loop.divergence import DivergenceWatchdog
 from paceline.split.loop.in_flight_batches import SplitInFlightBatches
-from paceline.split.loop.library_loop import MachinesLoop, SplitLoop
+from paceline.split.loop.library_loop import SplitLoop
 from paceline.split.loop.metrics import LogCall, number_or_later
 from paceline.split.loop.preparation import SplitPreparation
 from paceline.split.loop.same_inputs import first_readers
 from paceline.split.loop.step import SplitStepper
 from paceline.split.loop.weight_average import SplitWeightAverage
-from paceline.split.split_model import equalize_frozen
 from paceline.split.torch_mesh import TorchMesh
 from paceline.store.events.event_log import EventLog
 from paceline.store.events.time_breakdown import Meter
@@ -44,6 +40,8 @@ class SplitWorker(Worker):
     """Overrides the calls that involve the other ranks. `BaseWorker` documents them."""
 
     _stepper_class = SplitStepper
+    _batches_class = SplitInFlightBatches
+    _preparation_class = SplitPreparation
     _stepper: SplitStepper
 
     def __init__(
@@ -57,7 +55,7 @@ class SplitWorker(Worker):
         state: WorkerState,
     ) -> None:
         self._mesh, self._commands = client.mesh, client.commands
-        self._in_flight = SplitInFlightBatches(client, log)
+        self._in_flight = self._batches_class(client, log)
         super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
         self.process_rank, self.device = self._mesh.rank, self._mesh.device
         self._mesh.count_steps = lambda: self._stepper.count
@@ -71,27 +69,12 @@ class SplitWorker(Worker):
         if self._mesh.is_leader:
             self._context.cleanup.callback(self._in_flight.write_own_logs)
         self._context.cleanup.enter_context(expecting_split())
-        self._building = self._context.cleanup.enter_context(contextlib.ExitStack())
-        if isinstance(self._mesh, LinkMesh):
-            granted = self._mesh.memory_bytes if self.device.type == "cpu" else None
-            self._building.enter_context(file_backed_beyond((granted or free_bytes(torch.device("cpu"))) / 2))
 
     def library_loop(self) -> LibraryLoop:
-        if isinstance(self._mesh, LinkMesh) and self.job.backend.acts_as_one_process:
-            return MachinesLoop(self._context, self._stepper, self._mesh)
         return SplitLoop(self._context, self._stepper, self.data_rank, self.data_world)
 
     def _preparation(self, things: Sequence[Any], shard: bool, per_rank: bool) -> Preparation:
-        self._building.close()
-        return SplitPreparation(self._context, self._stepper, things, shard, per_rank, self._mesh)
-
-    def _share_frozen(self, model: nn.Module) -> None:
-        if isinstance(self._mesh, LinkMesh):
-            if self._context.model is None:
-                self._stepper.frozen_models.append(model)
-            elif (adaptive := self._stepper.split.adaptive) is not None:
-                adaptive.frozen.add(model)
-            equalize_frozen(model, self._mesh)
+        return self._preparation_class(self._context, self._stepper, things, shard, per_rank, self._mesh)
 
     def _backward(self, loss: BatchLoss) -> Tensor:
         if self._context.model is not None and (shared := self._stepper.split.shared) is not None:

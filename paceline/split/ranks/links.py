@@ -8,7 +8,6 @@ import signal
 import socket
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -17,6 +16,7 @@ from msgspec import Struct, msgpack
 from paceline.errors import Interrupted, PacelineError, ServerLost, Suspended, TimedOut, by_name
 from paceline.links import transport
 from paceline.links.transport import Link
+from paceline.links.transport.forks import close_in_forks
 from paceline.protocol import messages as m
 from paceline.split.failure import FirstFailure, RankLost
 
@@ -180,19 +180,3 @@ class RankLinks:
 
     def _lose(self, rank: int, reason: str) -> None:
         self.failure.report(RankLost(f"rank {rank} of worker {self.worker} was lost: {reason}", LOST_FIX))
-
-
-_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-
-
-def close_in_forks(sock: socket.socket) -> None:
-    """Keep a DataLoader's processes from holding the link of a dead rank open."""
-    _sockets.add(sock)
-
-
-def _close_inherited_sockets() -> None:
-    for sock in list(_sockets):
-        sock.close()
-
-
-os.register_at_fork(after_in_child=_close_inherited_sockets)

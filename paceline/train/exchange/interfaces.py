@@ -101,6 +101,8 @@ class Stepping(Protocol):
     """The step count of each optimizer. `join` creates the list, and the caller increments it."""
     steps_locally: bool = False
     """Whether each worker steps its own model between exchanges."""
+    reads_only_grad: bool = False
+    """Whether accumulated gradients must be put back into `.grad`, and only a norm over those can be clipped."""
     _submitted: Contribution
 
     @abstractmethod

@@ -109,6 +109,12 @@ class Window:
         self._mean, self.weight = {}, 0.0
         return found
 
+    def put_back(self, gradients: Mapping[str, Tensor]) -> None:
+        """Make the mean that `close` has returned the parameters' `.grad`."""
+        for name, gradient in gradients.items():
+            parameter = self.parameters[name]
+            parameter.grad = gradient.to(parameter.dtype)
+
     def clear(self, norm: float | None = None) -> None:
         """Reset the gradients and limits. `norm` is the averaged gradient's norm, if the step measured it."""
         self.close()

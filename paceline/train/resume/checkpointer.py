@@ -176,7 +176,7 @@ class Checkpointer:
     def copy_step_start(self, position: Callable[[], Any], loader: Sized, drawn: int) -> Callable[[], None]:
         """Copy the state before a step's first batch, if a checkpoint may need it when a machine is lost in that step.
 
-        Only a worker that consists of several machines makes such copies, in `SplitCheckpointer`.
+        Only a worker that consists of several machines makes such copies, in `MachinesCheckpointer`.
 
         Args:
             position: Returns the loop's position, as for `snapshot`.
