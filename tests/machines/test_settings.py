@@ -8,6 +8,7 @@ import dataclasses
 import importlib
 import json
 import logging
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -19,10 +20,9 @@ from torch.utils.data import DataLoader
 
 import paceline
 from paceline import job as jobs
-from paceline.config import unused_settings
 from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers
-from paceline.errors import JobError
+from paceline.errors import JobError, ScriptError
 from paceline.job import Job
 from paceline.machines.choice import measurement
 from paceline.machines.model import MachinesModel
@@ -70,7 +70,7 @@ NEED_WORKERS = [
     ("parallel.tensor_plan", {"tensor_plan": {"up": "colwise"}}),
 ]
 
-SAID_IN_A_STEP = {"accumulate", "parallel.micro_batches"}
+REFUSED_IN_A_STEP = {"accumulate", "parallel.micro_batches"}
 SAID_FOR_A_WAY = {"codec", "parallel.replicate"}
 
 SEEN_IN_A_RUN = {
@@ -109,7 +109,7 @@ SEEN_ELSEWHERE = {
     "on_mismatch": "machines.test_joining:test_a_machine_with_other_data_or_code_is_refused_alone",
     "command": "run.test_run_command:test_a_killed_training_process_is_replaced",
     "parallel.automatic": "machines.test_settings:test_a_way_without_stages_names_the_settings_that_need_them",
-    "parallel.shares": "machines.test_settings:test_a_run_prints_each_line_once",
+    "parallel.shares": "machines.test_settings:test_a_stored_run_resumes_with_a_setting_without_effect",
     "parallel.cuts": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "parallel.micro_batches": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
     "parallel.schedule": "machines.test_settings:test_the_keys_of_a_pipeline_shape_it",
@@ -130,7 +130,7 @@ def test_every_key_is_classified():
     nested = {"parallel": Parallel, "servers": Servers}
     keys = {field.name for field in dataclasses.fields(Job)} - nested.keys()
     keys |= {f"{name}.{field.name}" for name, kind in nested.items() for field in dataclasses.fields(kind)}
-    classified = {key for key, _ in REFUSED + NEED_WORKERS} | SAID_IN_A_STEP | SAID_FOR_A_WAY
+    classified = {key for key, _ in REFUSED + NEED_WORKERS} | REFUSED_IN_A_STEP | SAID_FOR_A_WAY
     assert keys == classified | SEEN_IN_A_RUN.keys() | SEEN_ELSEWHERE.keys() | OF_THE_LAUNCHER
 
 
@@ -155,23 +155,34 @@ def test_a_setting_of_workers_is_refused_with_their_command(key, settings, tmp_p
     assert not list(tmp_path.iterdir())
 
 
-def test_restarting_without_checkpoints_has_one_line():
-    (line,) = unused_settings.at_start(jobs.job(machines=2, on_failure="restart"))
-    assert "set save_every" in line
+def test_restarting_without_checkpoints_is_refused_unless_the_run_resumes(tmp_path):
+    job = jobs.job(machines=2, on_failure="restart")
+    with pytest.raises(JobError, match="set save_every"):
+        modes.check(job)
+    modes.check(job, resume=tmp_path)
 
 
 @pytest.mark.parametrize("settings", [{}, {"on_failure": "restart", "save_every": 5}, {"workers": 2, "every": 8}])
-def test_settings_that_act_have_no_line(settings):
+def test_settings_that_act_are_accepted(settings):
     modes.check(jobs.job(machines=2, **settings))
-    assert not list(unused_settings.at_start(jobs.job(machines=2, **settings)))
 
 
-def test_a_run_prints_each_line_once(tmp_path, capfd):
-    settings = {"accumulate": 3, "shares": "1,1", "micro_batches": 2, "replicate": "norm"}
-    paceline.launch(script.train, machines=2, threads=1, runs=str(tmp_path), **settings)
-    lines = warnings_in(capfd.readouterr().err)
-    for start in "accumulate = 3 has no", "micro_batches = 2 has no", "replicate has no":
-        assert sum(start in line for line in lines) == 1, lines
+@pytest.mark.parametrize("key", ["accumulate", "micro_batches"])
+def test_a_setting_that_needs_a_call_is_refused_in_the_first_step(key, tmp_path):
+    with pytest.raises(ScriptError, match=f"{key} = 2 has no effect"):
+        paceline.launch(script.train, machines=2, shares="1,1", threads=1, runs=str(tmp_path), **{key: 2})
+
+
+def test_a_stored_run_resumes_with_a_setting_without_effect(tmp_path, capfd):
+    settings = {"shares": "1,1", "replicate": "norm", "save_every": 1, "keep": 100}
+    run = paceline.launch(script.train, machines=2, threads=1, runs=str(tmp_path), **settings)
+    assert sum("replicate has no effect" in line for line in warnings_in(capfd.readouterr().err)) == 1
+    expected = run.weights()
+    stored = run.folder / "job.toml"
+    stored.write_text(jobs.to_toml(jobs.job(run.job, accumulate=2, micro_batches=2)))
+    for later in sorted(run.folder.glob("cuts/*"), key=lambda folder: int(folder.name))[2:]:
+        shutil.rmtree(later)
+    torch.testing.assert_close(paceline.launch(script.train, resume=run.folder).weights(), expected)
 
 
 def test_a_way_without_stages_names_the_settings_that_need_them():

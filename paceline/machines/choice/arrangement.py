@@ -7,7 +7,6 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
-from paceline.config import unused_settings
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK
 from paceline.errors import ModelError
 from paceline.machines.choice.frozen_models import FrozenModels
@@ -133,13 +132,18 @@ class Arrangement:
         self._warn_of_unused_settings()
 
     def _warn_of_unused_settings(self) -> None:
+        """Name a setting that only another way would use. It is no error, because the machines have chosen."""
         has_cuts = self.kind.has_stages and len(set(self.way.ranks)) > 1
         if not self._mesh.is_leader or self.is_everywhere:
             return
         job = self._setting.job
-        name = KINDS["alone"].noun if self.kind.has_stages else self.kind.noun
-        for line in unused_settings.with_stages(job) if has_cuts else unused_settings.without_stages(job, name):
-            notice(line)
+        if has_cuts and job.sum_codec not in ("none", "auto", "int8"):
+            reason = "which sums no gradients; auto and 8bit act there too"
+            notice(f"codec = {job.codec} has no effect in a pipeline, {reason}")
+        elif not has_cuts and job.parallel.replicate:
+            name = KINDS["alone"].noun if self.kind.has_stages else self.kind.noun
+            reason = "it only places layers on the stages of a pipeline"
+            notice(f"parallel.replicate has no effect among the machines with {name}, because {reason}")
 
     def _configure(self) -> None:
         self.kind.configure(self.runner, self.way)

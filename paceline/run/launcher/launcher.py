@@ -13,7 +13,6 @@ from typing import IO, cast
 from rich.console import Console
 
 from paceline import job as jobs
-from paceline.config import unused_settings
 from paceline.config.cpu_count import cores
 from paceline.errors import (
     CheckFailed,
@@ -58,7 +57,6 @@ from paceline.store.events.restarts import forget_handover, read_handover
 from paceline.store.events.summary import write_metrics
 from paceline.store.run import Run
 from paceline.utils import signals
-from paceline.utils.log import notice
 
 MAX_WORKERS_PER_CORE = 8
 """More workers cause a warning, because the job was probably meant for several hosts."""
@@ -159,8 +157,6 @@ class Launcher:
 
     def _run(self) -> Run:
         began_s, stolen, is_served = time.monotonic(), StealCounter(), not self._local_workers
-        for line in unused_settings.at_start(self.job):
-            notice(line)
         project = offer.prepare(self.job, self._resume)
         with (
             hosts_of(self.job, self.say) as self._hosts,

@@ -51,8 +51,13 @@ def needing_workers(job: Job) -> list[str]:
 
 
 def check(job: Job, resume: Path | None = None) -> None:
-    """Raise JobError if the job's machines have a setting of workers, unless the resumed run was saved with it."""
-    found = needing_workers(job) if job.is_pooled else []
+    """Raise JobError if the job's machines have a setting without effect, unless the resumed run was saved with it."""
+    if not job.is_pooled:
+        return
+    if job.on_failure == "restart" and not any(job.saves) and resume is None:
+        what = 'on_failure = "restart" cannot replace a lost machine without checkpoints'
+        raise JobError(what, "set save_every, or leave on_failure out")
+    found = needing_workers(job)
     if found and resume is not None:
         saved = needing_workers(Run(resume).job)
         found = [each for each in found if each not in saved]

@@ -14,7 +14,6 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from paceline.config import unused_settings
 from paceline.errors import ScriptError
 from paceline.protocol import messages as m
 from paceline.protocol.agreement.mismatch import Difference
@@ -140,10 +139,16 @@ class ScriptChecks:
     # In `optimizer.step()`, before the gradient is sent ---------------------------------------------------------------
 
     def check_unused_settings(self, is_accumulating: bool) -> None:
-        """At the first step, name the job's settings that need a call which the script has not made."""
-        if self._attempts == 0:
-            for line in unused_settings.in_step(self._job, is_accumulating, self.has_worker_backward):
-                notice(line)
+        """At a run's first step, raise ScriptError for a setting that needs a call which the script has not made."""
+        if self._attempts or self._count_steps():  # A resumed run keeps the settings that it was saved with.
+            return
+        job = self._job
+        if job.machines > 1 and job.accumulate > 1 and not is_accumulating:
+            what = f"accumulate = {job.accumulate} has no effect on a step outside `with worker.accumulate():`"
+            raise ScriptError(what, "put each batch's pass and step inside that block, or leave accumulate out")
+        if job.parallel.shares and job.parallel.micro_batches > 1 and not self.has_worker_backward:
+            what = f"micro_batches = {job.parallel.micro_batches} has no effect with shares and loss.backward()"
+            raise ScriptError(what, "call worker.backward() to divide a share, or leave micro_batches out")
 
     def count_attempt(self, has_overflowed: bool) -> None:
         """Count a call of `optimizer.step()`, for the warning in `on_finish`."""
