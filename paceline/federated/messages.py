@@ -3,16 +3,19 @@
 Messages hold tensors by reference, so a simulation copies nothing. A receiver must not modify them.
 """
 
+# ruff: noqa: RUF012 - msgspec copies an empty default for each instance.
+
 from math import inf, prod
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 from torch import Tensor
 
 from paceline.errors import FrameError, PacelineError
 from paceline.federated.declaration import Declaration, Name
 from paceline.model.tensor_bytes import as_bytes, dtype_name, dtype_of, from_bytes
+from paceline.utils.records import Record
 
 Tensors = dict[str, Tensor]
 """Tensors by their keys in the model's state dict."""
@@ -36,7 +39,7 @@ MAX_ELEMENTS = 2**48
 """Limits the other dimensions of an empty tensor, which no payload does. NumPy refuses sizes that overflow."""
 
 
-class Query(Struct, frozen=True, forbid_unknown_fields=True):
+class Query(Record, forbid_unknown_fields=True):
     """A call of `worker.statistics` or `worker.class_counts`.
 
     Attributes:
@@ -52,7 +55,7 @@ class Query(Struct, frozen=True, forbid_unknown_fields=True):
     digest: Name = ""
 
 
-class Pooled(Struct, frozen=True):
+class Pooled(Record):
     """The answer to a `Query` over all sites. `cells` has the counts of the classes, or of each column's bins."""
 
     query: Query
@@ -64,14 +67,14 @@ class Pooled(Struct, frozen=True):
     cells: list[int]
 
 
-class Notice(Struct, frozen=True):
+class Notice(Record):
     """Tells a site why the server has not used something. `is_refusal` means that the site's update was at fault."""
 
     text: str
     is_refusal: bool = False
 
 
-class Traits(Struct, frozen=True, forbid_unknown_fields=True):
+class Traits(Record, forbid_unknown_fields=True):
     """What an update says about its site's script and limits. None of it depends on the site's rows.
 
     Attributes:
@@ -87,11 +90,11 @@ class Traits(Struct, frozen=True, forbid_unknown_fields=True):
     ignored_args: tuple[str, ...] = ()
 
 
-class Message(Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class Message(Record, tag=True, forbid_unknown_fields=True):
     """Base of every message. Each subclass names its wire `tag`."""
 
 
-class Task(Message, frozen=True):
+class Task(Message):
     """Base of the server's requests to run the client's script.
 
     Attributes:
@@ -133,13 +136,13 @@ class Task(Message, frozen=True):
     can_opt_in: bool = False
 
 
-class Check(Task, frozen=True, tag="check"):
+class Check(Task, tag="check"):
     """Asks for a dry run and a `Description`. `cohort` is the number of clients that a round will ask."""
 
     cohort: int = 1
 
 
-class Summarize(Task, frozen=True, tag="summarize"):
+class Summarize(Task, tag="summarize"):
     """Asks for the `Sums` of the script's next statistic, which must be `query`. The other fields are as in `Train`."""
 
     query: Query | None = None
@@ -147,13 +150,13 @@ class Summarize(Task, frozen=True, tag="summarize"):
     shares: dict[int, bytes] = {}
 
 
-class Initialize(Task, frozen=True, tag="initialize"):
+class Initialize(Task, tag="initialize"):
     """Asks for the untrained model as an `Initial`. A server that has initial weights asks for `shapes_only`."""
 
     shapes_only: bool = False
 
 
-class Train(Task, frozen=True, tag="train"):
+class Train(Task, tag="train"):
     """Asks for an `Update`. `extras` are the algorithm's tensors, and `cohort` is the number of clients asked.
 
     With secure aggregation, `shares` are the peers' encrypted shares by position, and the answer is a `MaskedUpdate`.
@@ -164,11 +167,11 @@ class Train(Task, frozen=True, tag="train"):
     shares: dict[int, bytes] = {}
 
 
-class Evaluate(Task, frozen=True, tag="evaluate"):
+class Evaluate(Task, tag="evaluate"):
     """Asks for an `Evaluation` of the global model."""
 
 
-class Finish(Task, frozen=True, tag="finish"):
+class Finish(Task, tag="finish"):
     """Delivers the final model, or the reason for a pause. It has no answer.
 
     Attributes:
@@ -183,13 +186,13 @@ class Finish(Task, frozen=True, tag="finish"):
     best_round: int = 0
 
 
-class WantsCheck(Message, frozen=True, tag="wants_check"):
+class WantsCheck(Message, tag="wants_check"):
     """The script has stopped at `declare` or at a statistic, in a task with `can_opt_in`."""
 
     round: int
 
 
-class Description(Message, frozen=True, tag="description"):
+class Description(Message, tag="description"):
     """What must be the same at all sites. None of it depends on the batch of the dry run.
 
     Attributes:
@@ -216,7 +219,7 @@ class Description(Message, frozen=True, tag="description"):
     has_other_rows: bool = False
 
 
-class Sums(Message, frozen=True, tag="sums"):
+class Sums(Message, tag="sums"):
     """A site's share of a statistic, as the int64 words of `statistics.sums`. `edges` are those of the query."""
 
     round: int
@@ -225,7 +228,7 @@ class Sums(Message, frozen=True, tag="sums"):
     edges: tuple[tuple[float, ...], ...] = ()
 
 
-class Initial(Message, frozen=True, tag="initial"):
+class Initial(Message, tag="initial"):
     """The untrained model.
 
     Attributes:
@@ -243,7 +246,7 @@ class Initial(Message, frozen=True, tag="initial"):
     adapter: Adapter = ""
 
 
-class Update(Message, frozen=True, tag="update"):
+class Update(Message, tag="update"):
     """The result of local training.
 
     Attributes:
@@ -266,7 +269,7 @@ class Update(Message, frozen=True, tag="update"):
     traits: Traits = Traits()
 
 
-class Evaluation(Message, frozen=True, tag="evaluation"):
+class Evaluation(Message, tag="evaluation"):
     """The global model's metrics on the client's data. `arrays` is the result of `ArrayReports.tensors`."""
 
     round: int
@@ -274,7 +277,7 @@ class Evaluation(Message, frozen=True, tag="evaluation"):
     arrays: Tensors = {}
 
 
-class Failure(Message, frozen=True, tag="failure"):
+class Failure(Message, tag="failure"):
     """The client has failed or refused a task. `error` is the exception's class, and `detail` explains a refusal."""
 
     round: int
@@ -282,20 +285,20 @@ class Failure(Message, frozen=True, tag="failure"):
     detail: Annotated[str, Meta(max_length=MAX_DETAIL)] = ""
 
 
-class RequestKeys(Message, frozen=True, tag="request_keys"):
+class RequestKeys(Message, tag="request_keys"):
     """Starts a round of secure aggregation."""
 
     round: int
 
 
-class Keys(Message, frozen=True, tag="keys"):
+class Keys(Message, tag="keys"):
     """The client's two public keys for this round."""
 
     round: int
     keys: tuple[bytes, bytes]
 
 
-class RequestShares(Message, frozen=True, tag="request_shares"):
+class RequestShares(Message, tag="request_shares"):
     """Delivers the cohort's public keys. A client's position is the index of its keys."""
 
     round: int
@@ -303,14 +306,14 @@ class RequestShares(Message, frozen=True, tag="request_shares"):
     threshold: int
 
 
-class Shares(Message, frozen=True, tag="shares"):
+class Shares(Message, tag="shares"):
     """Shares of the client's two secrets, encrypted for each position."""
 
     round: int
     shares: list[bytes]
 
 
-class MaskedUpdate(Message, frozen=True, tag="masked_update"):
+class MaskedUpdate(Message, tag="masked_update"):
     """An update with its weight, buffers and extras, as masked int64 words."""
 
     round: int
@@ -320,14 +323,14 @@ class MaskedUpdate(Message, frozen=True, tag="masked_update"):
     traits: Traits = Traits()
 
 
-class Unmask(Message, frozen=True, tag="unmask"):
+class Unmask(Message, tag="unmask"):
     """Names the positions whose masked updates are in the sum."""
 
     round: int
     survivors: list[int]
 
 
-class Revealed(Message, frozen=True, tag="revealed"):
+class Revealed(Message, tag="revealed"):
     """One share for each peer: of a survivor's self-mask seed, or of a dropout's mask key."""
 
     round: int

@@ -4,15 +4,15 @@ from math import prod
 from typing import Any
 
 import msgspec
-from msgspec import Struct
 
 from paceline.model.table_spec import TableSpec
+from paceline.utils.records import Record
 
 FROZEN = -1
 ALL_OPTIMIZERS = -1
 
 
-class TensorSpec(Struct, frozen=True):
+class TensorSpec(Record):
     """A parameter, with its optimizer and param `group`. A frozen one has optimizer 0 and group `FROZEN`."""
 
     name: str
@@ -26,7 +26,7 @@ class TensorSpec(Struct, frozen=True):
         return prod(self.shape)
 
 
-class BufferSpec(Struct, frozen=True):
+class BufferSpec(Record):
     """A persistent buffer, such as a running mean. It is synchronized with one optimizer, or `ALL_OPTIMIZERS`."""
 
     name: str
@@ -39,7 +39,7 @@ class BufferSpec(Struct, frozen=True):
         return prod(self.shape)
 
 
-class OptimizerSpec(Struct, frozen=True):
+class OptimizerSpec(Record):
     """An optimizer's class ("module:qualname") and hyperparameters. If `elementwise`, its tensors may be split."""
 
     cls: str
@@ -47,7 +47,7 @@ class OptimizerSpec(Struct, frozen=True):
     elementwise: bool
 
 
-class ModelSpec(Struct, frozen=True):
+class ModelSpec(Record):
     """A model and its optimizers. Tied parameters appear once, and splits are at multiples of `block`."""
 
     tensors: tuple[TensorSpec, ...]
@@ -57,7 +57,7 @@ class ModelSpec(Struct, frozen=True):
     block: int = 1
 
 
-class StateEntry(Struct, frozen=True):
+class StateEntry(Record):
     """One optimizer state value of the slice at `position`: inline, or (with a `dtype`) a tensor in the payload."""
 
     position: int

@@ -7,7 +7,7 @@ no outcome, so a check must be exact: a false alarm costs a restart.
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 
-from msgspec import Struct
+from paceline.utils.records import Record
 
 FAILED_AUDIT = "parts of a batch have failed a check earlier in this run"
 """Why nothing is divided under `Precaution.WHOLE_BATCHES`."""
@@ -85,7 +85,7 @@ class Decision:
     precaution: Precaution | None = None
 
 
-class Verdict(Struct, frozen=True):
+class Verdict(Record):
     """What the run's server must know of a finding that has ended the run.
 
     Attributes:

@@ -1,15 +1,14 @@
 """The manifest that describes a committed checkpoint. Its field names are part of the stored format."""
 
 import re
-from dataclasses import dataclass
 from typing import Literal
 
 import msgspec
-from msgspec import Struct
 
 from paceline.errors import JobError
 from paceline.model.spec import ModelSpec
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 FORMAT = 3
 """The version of the checkpoint format. Version 2 added the frozen-weight archive, and 3 the manifest's checksum."""
@@ -34,8 +33,7 @@ def stage_file(rank: int | str) -> str:
     return f"{STAGE_PREFIX}{rank}.safetensors"
 
 
-@dataclass(frozen=True, slots=True)
-class DataPosition:
+class DataPosition(Record):
     """The dispatcher's state in a checkpoint. The remaining ranges are in assignment order: `pool` for any worker,
     `own` reserved per worker. `batches` holds the workers' batch sizes."""
 
@@ -54,7 +52,7 @@ class DataPosition:
         return not self.examples and rank in self.own and rank not in self.batches
 
 
-class Manifest(Struct, frozen=True):
+class Manifest(Record):
     """`versions` has one entry per optimizer group, `order` belongs to the open epoch, and `parts` lists the files."""
 
     number: int

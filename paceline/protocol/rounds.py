@@ -15,10 +15,10 @@ from typing import NamedTuple
 from paceline.policies import core
 from paceline.policies.core import Contribution, Key, Policy
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Updated:
+class Updated(Record):
     """An update, and the workers that it releases. The workers of `deferred` contributions were released earlier."""
 
     update: core.Update
@@ -27,8 +27,7 @@ class Updated:
     deferred: frozenset[Key] = frozenset()
 
 
-@dataclass(frozen=True, slots=True)
-class Dropped:
+class Dropped(Record):
     """A discarded contribution. `announce` is None if its worker has left."""
 
     contribution: Contribution
@@ -36,16 +35,14 @@ class Dropped:
     announce: m.Announce | None
 
 
-@dataclass(frozen=True, slots=True)
-class Deferred:
+class Deferred(Record):
     """A late contribution that is kept for the next update while its worker continues."""
 
     worker: int
     announce: m.Announce
 
 
-@dataclass(frozen=True, slots=True)
-class Released:
+class Released(Record):
     """Workers that are released without an update."""
 
     released: dict[int, m.Release]

@@ -6,18 +6,17 @@ from dataclasses import dataclass, field
 from paceline.model.layout import Layout
 from paceline.policies.core import Key
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Store:
+class Store(Record):
     """Keep the payload of one chunk of a contribution."""
 
     key: Key
     push: m.Push
 
 
-@dataclass(frozen=True, slots=True)
-class Discard:
+class Discard(Record):
     """Drop all payloads kept under these keys."""
 
     keys: tuple[Key, ...]
@@ -36,22 +35,19 @@ Command = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Execute:
+class Execute(Record):
     """Run a coordinator command on the shard's tensors."""
 
     command: Command
 
 
-@dataclass(frozen=True, slots=True)
-class Reply:
+class Reply(Record):
     """Send a message to the coordinator."""
 
     message: m.Message
 
 
-@dataclass(frozen=True, slots=True)
-class ReportStaged:
+class ReportStaged(Record):
     """Send the result of `report` to the coordinator, after handling all messages that have already arrived."""
 
 

@@ -3,14 +3,14 @@
 `coordinator/run_status.py` derives it for a run, and `membership/machines.py` for its machines.
 """
 
-from dataclasses import dataclass
 from typing import Literal
+
+from paceline.utils.records import Record
 
 State = Literal["starting", "training", "paused", "saving", "stopping", "restarting", "spare", "done"]
 
 
-@dataclass(frozen=True, slots=True)
-class Status:
+class Status(Record):
     """A `state`, and a `detail` that says for whom or why. Only a single machine can be "spare".
 
     >>> print(Status("paused", "waiting for worker 1"))

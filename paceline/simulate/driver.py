@@ -31,7 +31,7 @@ Frame = m.Message | list[m.Message]
 """One message, or a batch of messages for the same peer."""
 
 
-class Closed(m.Message, frozen=True, tag="Closed"):
+class Closed(m.Message, tag="Closed"):
     """Marks the end of a dead worker's link."""
 
 

@@ -1,18 +1,16 @@
 """Faults and membership changes to inject into a simulation."""
 
-from dataclasses import dataclass
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Kill:
+class Kill(Record):
     """Kill a worker. Messages that it has not finished sending are lost."""
 
     worker: int
     at_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Pause:
+class Pause(Record):
     """Suspend a worker. It times out if the pause exceeds its lease."""
 
     worker: int
@@ -20,16 +18,14 @@ class Pause:
     for_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Join:
+class Join(Record):
     """Start a new worker, or restart a failed one."""
 
     worker: int
     at_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Faults:
+class Faults(Record):
     """Seeded random faults. Messages are delayed by up to `delay_s` without reordering. `duplicate` is the probability
     that a contribution's message arrives twice, and `kill` that a worker other than the last dies during a step."""
 

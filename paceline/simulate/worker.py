@@ -2,7 +2,6 @@
 
 import copy
 import functools
-from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from paceline.config.local_sgd import Every
@@ -19,9 +18,9 @@ from paceline.protocol.worker.servers import (
     ServerProtocol,
     Upload,
 )
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
 class SendToServer(Command):
     """Send `message` with a payload of `nbytes` to `server`."""
 
@@ -30,27 +29,23 @@ class SendToServer(Command):
     nbytes: int = 0
 
 
-@dataclass(frozen=True, slots=True)
 class Compute(Command):
     """Work through `batches` batches, then call `computed()`."""
 
     batches: int
 
 
-@dataclass(frozen=True, slots=True)
-class Collective:
+class Collective(Record):
     """All-reduce an optimizer's gradients, or broadcast the weights without one. Then call `collective_done`."""
 
     group: m.Group
     optimizer_index: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class Rejoin:
+class Rejoin(Record):
     """Replace this timed-out worker with its `next_incarnation()`."""
 
 
-@dataclass(frozen=True, slots=True)
 class Done(Command):
     """The loop over the epochs has ended."""
 

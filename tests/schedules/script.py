@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 from paceline.errors import PacelineError, SaveError
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from tests.schedules.worker import Worker
 
 
-@dataclass(frozen=True, slots=True)
 class Busy(Compute):
     """The main thread reads no message for up to `seconds`. Only the user's own code can be interrupted, or hang."""
 

@@ -11,14 +11,14 @@ from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
-from msgspec import Struct
 
 from paceline.errors import SaveError
 from paceline.utils.atomic_files import atomic_write
 from paceline.utils.log import notice
+from paceline.utils.records import Record
 
 
-class Entry(Struct, frozen=True):
+class Entry(Record):
     """One folder of a site. `ledger_id` is empty until the folder has a ledger."""
 
     path: str

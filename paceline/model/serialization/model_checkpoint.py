@@ -18,7 +18,6 @@ from typing import Any
 
 import msgspec
 import torch
-from msgspec import Struct
 from torch import Tensor
 
 from paceline.errors import SaveError
@@ -31,11 +30,12 @@ from paceline.model.serialization.tensor_writer import Item
 from paceline.model.spec import BufferSpec, ModelSpec, TensorSpec
 from paceline.model.tensor_bytes import as_bytes, dtype_name
 from paceline.utils.atomic_files import ARCHIVE
+from paceline.utils.records import Record
 
 WORKER_COPY = "held"
 
 
-class Span(Struct, frozen=True):
+class Span(Record):
     """An index entry for elements `start` to `stop` of tensor `name`, stored under `key` or inline as `value`. `field`
     is "" for weights, an optimizer state key, or `WORKER_COPY`. `once` marks state that is not per element."""
 

@@ -1,16 +1,14 @@
 """A difference between two processes, and what the job's `on_mismatch` makes of it."""
 
-from dataclasses import dataclass
-
 from paceline.errors import PacelineError
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, LogEvent, broadcast
+from paceline.utils.records import Record
 
 OVERRIDE = 'If the difference is intended, set on_mismatch = "warn"'
 
 
-@dataclass(frozen=True, slots=True)
-class Difference:
+class Difference(Record):
     """`error` describes the difference between two `ranks`. It `is_fatal` if training with it is certainly wrong."""
 
     error: PacelineError

@@ -1,14 +1,13 @@
 """Summarize the workers' recent timings with medians, so that one slow step changes nothing."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from statistics import median, median_low
 
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Pace:
+class Pace(Record):
     """One worker's typical step: its computation, its whole duration, its examples, and the examples that would fit."""
 
     compute_s: float

@@ -1,7 +1,6 @@
 """The interface between the coordinator and a backend."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import ClassVar
 
 from paceline.errors import WorkerLost
@@ -10,10 +9,10 @@ from paceline.policies.core import Key
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, broadcast, send_each
 from paceline.protocol.rounds import Updated
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class Completed:
+class Completed(Record):
     """A contribution has fully arrived and can go to the policy."""
 
     key: Key

@@ -25,10 +25,10 @@ from paceline.protocol.actions import Action, SendTo, send_each
 from paceline.protocol.backends.base import Completed, CoordinatorBackend, RoundEvent
 from paceline.protocol.clipping import clip_factor
 from paceline.protocol.rounds import Updated
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class ClippedUpdate:
+class ClippedUpdate(Record):
     """An update that has to wait for the gradient norm. Its releases wait too, because they tell workers the norm."""
 
     update: m.Update

@@ -1,9 +1,11 @@
 """What the run folder, the machines and the mirrors report about checkpoints."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+
+from msgspec import field
 
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 Stages = Mapping[int, m.CheckpointFile]
 """Stage files, by the rank of the machine that saved them."""
@@ -12,16 +14,14 @@ Holdings = Sequence[Collection[m.StoredStage]]
 """The stage files on each of some machines' disks."""
 
 
-@dataclass(frozen=True, slots=True)
-class FolderOpened:
+class FolderOpened(Record):
     """The run starts with this `newest` complete checkpoint, or -1, and with `pending` ones that lack these files."""
 
     newest: int
     pending: Mapping[int, Stages] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class ManifestWritten:
+class ManifestWritten(Record):
     """The result of `CommitCheckpoint`. The checkpoint is pending if stage files are `missing` from the run folder."""
 
     number: int
@@ -29,13 +29,11 @@ class ManifestWritten:
     missing: Stages = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class StageAdvanced:
+class StageAdvanced(Record):
     """A further part of a stage file is in the run folder."""
 
 
-@dataclass(frozen=True, slots=True)
-class StageReceived:
+class StageReceived(Record):
     """The file that `RequestStage` asked for is in the run folder, or cannot be copied."""
 
     number: int
@@ -43,23 +41,20 @@ class StageReceived:
     problem: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointCompleted:
+class CheckpointCompleted(Record):
     """The result of `CompleteCheckpoint`."""
 
     number: int
     problem: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class MachinesFormed:
+class MachinesFormed(Record):
     """So many joined machines have formed the run's worker."""
 
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class DisksLost:
+class DisksLost(Record):
     """The run will restart with only the disks of the `survivors`, given by rank, and of these `arrivals`."""
 
     arrivals: Holdings
@@ -70,30 +65,26 @@ class DisksLost:
     """A checkpoint whose stage files are known not to fit that group."""
 
 
-@dataclass(frozen=True, slots=True)
-class MachinesDismissed:
+class MachinesDismissed(Record):
     """The machines were told that the run has ended. With `keeps_stages`, a resume may need their stage files."""
 
     keeps_stages: bool
 
 
-@dataclass(frozen=True, slots=True)
-class MirrorAsked:
+class MirrorAsked(Record):
     """A mirror wants a checkpoint after number `has`. `mirror` identifies its connection."""
 
     mirror: int
     has: int = -1
 
 
-@dataclass(frozen=True, slots=True)
-class MirrorRead:
+class MirrorRead(Record):
     """A mirror has read a part of what it was offered."""
 
     mirror: int
 
 
-@dataclass(frozen=True, slots=True)
-class MirrorLeft:
+class MirrorLeft(Record):
     """A mirror's connection has closed."""
 
     mirror: int

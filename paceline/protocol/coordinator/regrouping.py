@@ -1,19 +1,17 @@
 """Take the final checkpoint before a range of `machines` changes its group, and end the run so that it restarts."""
 
-from dataclasses import dataclass
-
 from paceline.errors import Interrupted, MachinesChanged, ServerLost, WorkerLost
 from paceline.protocol import messages as m
 from paceline.protocol.actions import Action, broadcast
 from paceline.protocol.coordinator.preemption import Preemption
 from paceline.protocol.coordinator.state import RunState
+from paceline.utils.records import Record
 
 RETRY_S = 60.0
 """After the checkpoint for an arrival has failed, the next attempt waits this long."""
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(Record):
     """Why the run restarts, and what follows. Only a restart that `is_failure` counts towards the launcher's limit."""
 
     cause: str

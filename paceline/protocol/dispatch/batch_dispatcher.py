@@ -31,34 +31,31 @@ from typing import Literal, NamedTuple
 from paceline.policies.core import Paused, Resumed
 from paceline.protocol.dispatch.batch_queues import MIN_SPLIT_BATCH, BatchQueues, merge_ranges, smallest_batch
 from paceline.protocol.manifest import DataPosition, Range
+from paceline.utils.records import Record
 
 # Events ---------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class AddWorker:
+class AddWorker(Record):
     """A worker joins, with batch size `batch`."""
 
     worker: int
     batch: int
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveWorker:
+class RemoveWorker(Record):
     """A worker leaves, and its batches are reassigned."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True)
-class StopAwaiting:
+class StopAwaiting(Record):
     """Stop waiting for a replacement of this failed worker, although no other worker can load its data."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True)
-class RequestBatch:
+class RequestBatch(Record):
     """A worker requests its next batch. If there is none, it gets `NoBatch`, or with `wait` it stalls until a batch is
     returned or the epoch ends. A worker waits only when it has no batch left to compute."""
 
@@ -67,8 +64,7 @@ class RequestBatch:
     wait: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Settle:
+class Settle(Record):
     """The outcome of in-flight batches.
 
     - "used": An update has used their gradient.
@@ -84,24 +80,21 @@ class Settle:
     outcome: Literal["used", "deferred", "skipped", "returned", "kept"]
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveEpoch:
+class LeaveEpoch(Record):
     """A worker has broken out of `epoch`, so its reserved batches go to the others."""
 
     worker: int
     epoch: int
 
 
-@dataclass(frozen=True, slots=True)
-class SetEpochSize:
+class SetEpochSize(Record):
     """Set the size of a future epoch. The default is the size of the previous epoch."""
 
     epoch: int
     examples: int
 
 
-@dataclass(frozen=True, slots=True)
-class DivideBatches:
+class DivideBatches(Record):
     """Give the workers these `shares` of each global batch, until one joins or leaves.
 
     For example, `{0: 48, 1: 16}` replaces two batches of 32, so that the slower worker 1 has less to compute.
@@ -110,8 +103,7 @@ class DivideBatches:
     shares: dict[int, int]
 
 
-@dataclass(frozen=True, slots=True)
-class Stop:
+class Stop(Record):
     """Training stops early, so no worker may stall any more."""
 
 
@@ -122,8 +114,7 @@ Event = (
 # Actions --------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Assigned:
+class Assigned(Record):
     """The worker's next batch: the positions `ranges` of `epoch`, under the id `grant`."""
 
     worker: int
@@ -132,15 +123,13 @@ class Assigned:
     ranges: tuple[Range, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class NoBatch:
+class NoBatch(Record):
     """No batch is available now, but the epoch is not over."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True)
-class EpochOver:
+class EpochOver(Record):
     """The epoch has ended for this worker. `stopped` means that training has ended too."""
 
     worker: int
@@ -148,8 +137,7 @@ class EpochOver:
     stopped: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class EpochEnded:
+class EpochEnded(Record):
     """An epoch has ended, with these counts of examples. The `abandoned` ones were left as all workers broke out."""
 
     epoch: int

@@ -1,17 +1,16 @@
 """Assign slots to external workers, which join a run instead of being launched with it."""
 
 from collections.abc import Collection
-from dataclasses import dataclass
 
 from paceline.errors import NoPlace
 from paceline.protocol.membership.leases import INCARNATIONS_PER_PROCESS, Membership
+from paceline.utils.records import Record
 
 LOADING_S = 86_400.0
 """How long a run waits for a worker that sends heartbeats, but has not called `prepare`, unless `wait_s` is longer."""
 
 
-@dataclass(frozen=True, slots=True)
-class Admission:
+class Admission(Record):
     """The first `launched` of the `slots` are reserved. The run waits up to `wait_s` for missing workers.
 
     >>> Admission(0, 2, 60.0).assign_slot(Membership(10.0, {("worker", 0): 0.0}, {("worker", 0): 0}))

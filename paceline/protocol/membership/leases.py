@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
+from paceline.utils.records import Record
+
 INCARNATIONS_PER_PROCESS = 1 << 20
 """A process uses one incarnation each time it rejoins. Its replacement starts at the next multiple of this number."""
 
@@ -26,8 +28,7 @@ def is_rejoin(incarnation: int) -> bool:
 # Events ---------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Arrive:
+class Arrive(Record):
     """A process has connected. A restarted process has a higher incarnation.
 
     A worker of joined machines has no lease. The machines' own links tell when it is lost, and it then departs.
@@ -39,16 +40,14 @@ class Arrive:
     has_lease: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class Seen:
+class Seen(Record):
     """A message from a member renews its lease."""
 
     member: Member
     now_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class Depart:
+class Depart(Record):
     """A member has finished, or its link has closed."""
 
     member: Member
@@ -56,8 +55,7 @@ class Depart:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(Record):
     """Check the leases. `lone`, the only worker that is training, may stay silent for `patience_s`."""
 
     now_s: float
@@ -70,21 +68,18 @@ Event = Arrive | Seen | Depart | Tick
 # Actions --------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Admitted:
+class Admitted(Record):
     member: Member
     incarnation: int
 
 
-@dataclass(frozen=True, slots=True)
-class Refused:
+class Refused(Record):
     member: Member
     incarnation: int
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class Departed:
+class Departed(Record):
     member: Member
     incarnation: int
     reason: str

@@ -1,13 +1,12 @@
 """Name the log of a process, for use in error messages."""
 
 import math
-from dataclasses import dataclass
 
 from paceline.protocol.membership.leases import Member
+from paceline.utils.records import Record
 
 
-@dataclass(frozen=True, slots=True)
-class LogLocations:
+class LogLocations(Record):
     """Each launched process has a log in `folder`. A colocated server shares its worker's log.
 
     >>> LogLocations("runs/a/log").of(("server", 1)), LogLocations(launched=2).of(("worker", 2))

@@ -1,16 +1,17 @@
 """The summaries by which workers are compared. Most travel inside other messages; see `protocol/agreement/`."""
 
+# ruff: noqa: RUF012 - msgspec copies an empty default for each instance.
+
 from typing import Any
 
-from msgspec import Struct
-
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 Summary = tuple[float, float]
 """A weighted sum of some numbers, and the magnitude that its rounding error is relative to."""
 
 
-class DataSample(Struct, frozen=True):
+class DataSample(Record):
     """The fingerprint of a dataset's contents and order."""
 
     length: int
@@ -22,7 +23,7 @@ class DataSample(Struct, frozen=True):
     """Whether reading an example runs none of the script's code, so that it cannot be random."""
 
 
-class Setup(Struct, frozen=True):
+class Setup(Record):
     """What a process runs. Only entries that two processes both have are compared."""
 
     files: dict[str, tuple[str, str]] = {}
@@ -41,7 +42,7 @@ class Setup(Struct, frozen=True):
     """Whether the user lets a resume continue with other `files` than its checkpoint's."""
 
 
-class WeightSample(Struct, frozen=True):
+class WeightSample(Record):
     """The digests of a process's parameters at one check. A digest is 0 if its tensor is not compared."""
 
     number: int
@@ -63,7 +64,7 @@ Clocks = tuple[int, int, float]
 """A worker's own steps, the run's updates, and the worker's position in the data in epochs."""
 
 
-class Span(Struct, frozen=True):
+class Span(Record):
     """Settings that had these `values` at each of a worker's steps from `first` to `last`."""
 
     values: dict[str, Any]
@@ -71,19 +72,19 @@ class Span(Struct, frozen=True):
     last: Clocks
 
 
-class RandomStates(Message, frozen=True, tag="RandomStates"):
+class RandomStates(Message, tag="RandomStates"):
     """The hash of each global generator that a worker's first steps have drawn from. These must differ."""
 
     hashes: dict[str, str]
 
 
-class UnweightedRows(Message, frozen=True, tag="UnweightedRows"):
+class UnweightedRows(Message, tag="UnweightedRows"):
     """The rows in the first step of a worker that has neither a loader nor a stated weight."""
 
     rows: int
 
 
-class Mismatch(Message, frozen=True, tag="Mismatch"):
+class Mismatch(Message, tag="Mismatch"):
     """A warning from the coordinator that this worker differs from another."""
 
     text: str

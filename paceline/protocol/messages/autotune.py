@@ -1,24 +1,25 @@
 """Messages of `preset = "auto"` and `codec = "auto"`: the link probe, workers' timings, and the choices."""
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 
-class Probe(Message, frozen=True, tag="Probe"):
+class Probe(Message, tag="Probe"):
     """Bytes that a server sends straight back, so that a worker can time its link."""
 
     data: bytes
 
 
-class LinkSpeed(Struct, frozen=True):
+class LinkSpeed(Record):
     """A worker's link to the servers. `bytes_per_s` is the harmonic mean of both directions."""
 
     bytes_per_s: float
     round_trip_s: float
 
 
-class ExchangeTiming(Struct, frozen=True):
+class ExchangeTiming(Record):
     """One exchange of model deltas, whether or not the worker computed meanwhile.
 
     Attributes:
@@ -34,7 +35,7 @@ class ExchangeTiming(Struct, frozen=True):
     download_s: float
 
 
-class Timing(Message, frozen=True, tag="Timing"):
+class Timing(Message, tag="Timing"):
     """How a worker spent its last `steps` steps: computing, and blocked on an exchange.
 
     Attributes:
@@ -59,7 +60,7 @@ class Timing(Message, frozen=True, tag="Timing"):
     can_switch: bool = True
 
 
-class SyncPlan(Message, frozen=True, tag="SyncPlan"):
+class SyncPlan(Message, tag="SyncPlan"):
     """How workers synchronise: by averaging gradients, or with local steps.
 
     Attributes:
@@ -88,7 +89,7 @@ class SyncPlan(Message, frozen=True, tag="SyncPlan"):
         return not self.is_final
 
 
-class UseCodec(Message, frozen=True, tag="UseCodec"):
+class UseCodec(Message, tag="UseCodec"):
     """A worker asks a shard to compress the returned weights with this codec from now on. `hashes` identify the weights
     that it holds, by chunk, so that the shard need not send them whole first."""
 

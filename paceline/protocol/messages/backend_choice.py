@@ -3,7 +3,7 @@
 from paceline.protocol.messages.base import Message
 
 
-class ProposeBackend(Message, frozen=True, tag="ProposeBackend"):
+class ProposeBackend(Message, tag="ProposeBackend"):
     """A worker has called `prepare()`, and waits for `BackendChosen`.
 
     `device` identifies the accelerator that holds its model, and is empty for the CPU. `obstacle` says why its model
@@ -15,7 +15,7 @@ class ProposeBackend(Message, frozen=True, tag="ProposeBackend"):
     obstacle: str = ""
 
 
-class BackendChosen(Message, frozen=True, tag="BackendChosen"):
+class BackendChosen(Message, tag="BackendChosen"):
     """The run's backend. `is_local` means that the first workers and the receiver are all on one host."""
 
     is_allreduce: bool

@@ -1,7 +1,7 @@
 """The base class of wire messages."""
 
-from msgspec import Struct
+from paceline.utils.records import Record
 
 
-class Message(Struct, frozen=True, tag=True):
+class Message(Record, tag=True):
     """Base of every message. Each subclass names its wire `tag`, so that renaming the class keeps the protocol."""

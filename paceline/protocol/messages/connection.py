@@ -19,7 +19,7 @@ def check_protocol(worker: int, server: int) -> None:
         raise JobError(what, f"upgrade paceline on the {'worker' if worker < server else 'server'}")
 
 
-class Hello(Message, frozen=True, tag="Hello"):
+class Hello(Message, tag="Hello"):
     """The first message in each direction of a link, which identifies the sender.
 
     An external worker sends -1 as `incarnation`, and usually as `index`. It greets again after server 0's `Welcome`.
@@ -45,7 +45,7 @@ class Hello(Message, frozen=True, tag="Hello"):
     """A joining worker's host name and working folder. Unlike `host`, it survives a reboot."""
 
 
-class Welcome(Message, frozen=True, tag="Welcome"):
+class Welcome(Message, tag="Welcome"):
     """Assigns a slot to an external worker. `folder` is the run folder on `host`, whose Unix time is `time_s`."""
 
     index: int
@@ -74,7 +74,7 @@ class Welcome(Message, frozen=True, tag="Welcome"):
     """Whether a failed check may start the script again."""
 
 
-class Rejoin(Message, frozen=True, tag="Rejoin"):
+class Rejoin(Message, tag="Rejoin"):
     """Asks server 0, before `Hello`, whether a worker that lost its link to `session` can continue."""
 
     session: str
@@ -86,26 +86,26 @@ RejoinStatus = Literal["ok", "restarted", "taken", "full", "over"]
 """With "taken" and "full", another process holds the rank. With "taken", other ranks are free."""
 
 
-class RejoinReply(Message, frozen=True, tag="RejoinReply"):
+class RejoinReply(Message, tag="RejoinReply"):
     """The reply to `Rejoin`."""
 
     status: RejoinStatus
 
 
-class Version(Message, frozen=True, tag="Version"):
+class Version(Message, tag="Version"):
     """The sender's `PROTOCOL` and paceline version. A server answers with its own, even without `Hello`."""
 
     protocol: int
     release: str
 
 
-class FindLeader(Message, frozen=True, tag="FindLeader"):
+class FindLeader(Message, tag="FindLeader"):
     """Asks server 0, without `Hello`, for the leader of the multi-rank worker whose ranks share `key`."""
 
     key: str
 
 
-class Leader(Message, frozen=True, tag="Leader"):
+class Leader(Message, tag="Leader"):
     """A leader's announcement, which server 0 repeats in reply to `FindLeader`. Until there is one, the reply has no
     `address`, and `job` is the run's instead of the worker's."""
 
@@ -116,11 +116,11 @@ class Leader(Message, frozen=True, tag="Leader"):
     local_rank: int = -1
 
 
-class Heartbeat(Message, frozen=True, tag="Beat"):
+class Heartbeat(Message, tag="Beat"):
     """Sent periodically between the coordinator and every other process."""
 
 
-class ReadFile(Message, frozen=True, tag="Read"):
+class ReadFile(Message, tag="Read"):
     """Request a part of a file of the resumed checkpoint, a mirror or the project. The reply repeats `attempt`."""
 
     file: str
@@ -129,7 +129,7 @@ class ReadFile(Message, frozen=True, tag="Read"):
     attempt: int = 0
 
 
-class FileData(Message, frozen=True, tag="Found"):
+class FileData(Message, tag="Found"):
     """The reply to `ReadFile`. `size` is the length of the whole file."""
 
     data: bytes
@@ -137,7 +137,7 @@ class FileData(Message, frozen=True, tag="Found"):
     attempt: int = 0
 
 
-class WriteFile(Message, frozen=True, tag="Write"):
+class WriteFile(Message, tag="Write"):
     """Write the payload to a file in the run folder. The reply repeats `attempt`.
 
     A file with a `size` appears once it is whole and has the checksum `crc32`. Other files grow.
@@ -152,7 +152,7 @@ class WriteFile(Message, frozen=True, tag="Write"):
     is_stream: bool = False
 
 
-class FileWritten(Message, frozen=True, tag="Written"):
+class FileWritten(Message, tag="Written"):
     """The number of bytes of a file that have been written, or the error."""
 
     name: str

@@ -6,9 +6,10 @@ message matters. The ranks use the links of `machines.py`, and their messages to
 
 from typing import Literal
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 RANK_REPORT = "report"
 STORE = "store"
@@ -20,7 +21,7 @@ AGENT_LOST = "agent lost"
 """A rank tells the hub that its agent was killed."""
 
 
-class RankFailure(Struct, frozen=True):
+class RankFailure(Record):
     """Why a rank has ended with an error. `error` names a class of `paceline.errors`."""
 
     error: str
@@ -28,7 +29,7 @@ class RankFailure(Struct, frozen=True):
     fix: str
 
 
-class NodeState(Message, frozen=True, tag="NodeState"):
+class NodeState(Message, tag="NodeState"):
     """What the agent of one `paceline run` or `paceline join` offers, and what its ranks do.
 
     Attributes:
@@ -61,7 +62,7 @@ class NodeState(Message, frozen=True, tag="NodeState"):
         return self.attempt >= 0 and len(self.ended) < self.ranks
 
 
-class NodeOrder(Message, frozen=True, tag="NodeOrder"):
+class NodeOrder(Message, tag="NodeOrder"):
     """Tells an agent to run the ranks of an `attempt`, or none if that is -1. With a `signal`, it stops them."""
 
     attempt: int = -1
@@ -73,7 +74,7 @@ class NodeOrder(Message, frozen=True, tag="NodeOrder"):
     hash_seed: int = 0
 
 
-class RankReport(Struct, frozen=True):
+class RankReport(Record):
     """A rank's totals, and what its program waits for.
 
     Attributes:
@@ -105,7 +106,7 @@ StoreMethod = Literal[
 ]
 
 
-class StoreRequest(Struct, frozen=True):
+class StoreRequest(Record):
     """A call of a `torch.distributed.Store`. The reply repeats its `number`, and so does a "cancel"."""
 
     number: int
@@ -116,7 +117,7 @@ class StoreRequest(Struct, frozen=True):
     amount: int = 0
 
 
-class StoreReply(Struct, frozen=True):
+class StoreReply(Record):
     """The result of a `StoreRequest`, in the field that suits its method."""
 
     number: int

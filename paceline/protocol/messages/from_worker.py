@@ -2,16 +2,17 @@
 
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.model.spec import ModelSpec
 from paceline.protocol.findings import Verdict
 from paceline.protocol.messages.agreement import Setup, Span, WeightSample
 from paceline.protocol.messages.autotune import LinkSpeed
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 
-class DataSpec(Struct, frozen=True):
+class DataSpec(Record):
     """The epoch size and this worker's batch size. `examples = 0` means that each worker loads its own data.
 
     A batch from a custom batch sampler cannot be split, so it counts as one example. Workers `in_lockstep` run a
@@ -24,14 +25,14 @@ class DataSpec(Struct, frozen=True):
     in_lockstep: bool = False
 
 
-class Gpu(Struct, frozen=True):
+class Gpu(Record):
     """A GPU's unique name, and the rendezvous address for GPU-to-GPU all-reduce."""
 
     name: str
     address: str
 
 
-class Devices(Struct, frozen=True):
+class Devices(Record):
     """The unique ids of the accelerators that hold a worker's model, and of all that its process sees."""
 
     kind: str
@@ -39,7 +40,7 @@ class Devices(Struct, frozen=True):
     visible: tuple[str, ...]
 
 
-class Register(Message, frozen=True, tag="Register"):
+class Register(Message, tag="Register"):
     """The worker has called `prepare()`. Peers reach it at `address` for all-reduce or gossip."""
 
     spec: ModelSpec
@@ -71,13 +72,13 @@ class Register(Message, frozen=True, tag="Register"):
     """Whether this is the run's only worker, whose machines step the optimizers themselves."""
 
 
-class ArchiveWritten(Message, frozen=True, tag="ArchiveWritten"):
+class ArchiveWritten(Message, tag="ArchiveWritten"):
     """The frozen-weight archive is in the run folder, unless there was a `problem`."""
 
     problem: str = ""
 
 
-class WeightsDigest(Message, frozen=True, tag="Digest"):
+class WeightsDigest(Message, tag="Digest"):
     """The worker has received the weights. `digest` hashes them, and is empty unless they are the initial weights."""
 
     digest: str
@@ -85,7 +86,7 @@ class WeightsDigest(Message, frozen=True, tag="Digest"):
     """The generation of the group that sent them."""
 
 
-class EpochOrder(Message, frozen=True, tag="Order"):
+class EpochOrder(Message, tag="Order"):
     """An epoch's size and the hash of its sample order (empty if it has none). All workers must agree on both."""
 
     epoch: int
@@ -93,14 +94,14 @@ class EpochOrder(Message, frozen=True, tag="Order"):
     digest: str = ""
 
 
-class RequestBatch(Message, frozen=True, tag="Take"):
+class RequestBatch(Message, tag="Take"):
     """Request the next batch of `epoch`; see `batch_dispatcher.RequestBatch`."""
 
     epoch: int
     wait: bool
 
 
-class ReturnBatches(Message, frozen=True, tag="GiveBack"):
+class ReturnBatches(Message, tag="GiveBack"):
     """Return unused batches, and any assigned after batch `since`. Unless `skip` is set, this worker gets them next."""
 
     grants: tuple[int, ...]
@@ -108,17 +109,17 @@ class ReturnBatches(Message, frozen=True, tag="GiveBack"):
     since: int | None = None
 
 
-class LeaveEpoch(Message, frozen=True, tag="Leave"):
+class LeaveEpoch(Message, tag="Leave"):
     """The worker has broken out of `epoch`."""
 
     epoch: int
 
 
-class Stop(Message, frozen=True, tag="Stop"):
+class Stop(Message, tag="Stop"):
     """Stop training on all workers after the current step."""
 
 
-class AllReduceStarted(Message, frozen=True, tag="Begun"):
+class AllReduceStarted(Message, tag="Begun"):
     """The worker has started to reduce this step's gradient, so idle members must contribute zeros."""
 
     step: int
@@ -128,13 +129,13 @@ class AllReduceStarted(Message, frozen=True, tag="Begun"):
     """The gossip round within this generation."""
 
 
-class GroupBroken(Message, frozen=True, tag="Parted"):
+class GroupBroken(Message, tag="Parted"):
     """A link within the all-reduce group broke, although every member may still be alive."""
 
     generation: int
 
 
-class Announce(Message, frozen=True, tag="Announce"):
+class Announce(Message, tag="Announce"):
     """The metadata of a contribution, whose gradient travels separately. `grants` identifies its batches and `groups`
     holds the optimizer's hyperparameters. `pushed` is False if the gradient was not finite or had no weight."""
 
@@ -168,26 +169,26 @@ class Announce(Message, frozen=True, tag="Announce"):
     spans: tuple[Span, ...] = ()
 
 
-class ModelEdited(Message, frozen=True, tag="Changed"):
+class ModelEdited(Message, tag="Changed"):
     """The script edited the weights or optimizer state, and reads them or exits before its next step. `repeats` is set
     if the worker already knows that another worker made the same edit."""
 
     repeats: bool = False
 
 
-class FetchWeights(Message, frozen=True, tag="Fetch"):
+class FetchWeights(Message, tag="Fetch"):
     """Request the latest weights."""
 
 
-class FetchOptimizerState(Message, frozen=True, tag="FetchState"):
+class FetchOptimizerState(Message, tag="FetchState"):
     """Request the optimizer state from the shards."""
 
 
-class CaughtUp(Message, frozen=True, tag="CaughtUp"):
+class CaughtUp(Message, tag="CaughtUp"):
     """The script has replayed up to the resume point, so its further model edits are new."""
 
 
-class StateCaptured(Message, frozen=True, tag="Taken"):
+class StateCaptured(Message, tag="Taken"):
     """The worker has captured its state, as of just before its current batch, for checkpoint `number`. `edits` is a
     digest of the script's edits to this worker's replica, and `seconds` the time that the capture took."""
 
@@ -196,38 +197,38 @@ class StateCaptured(Message, frozen=True, tag="Taken"):
     seconds: float = 0.0
 
 
-class CannotSaveAlone(Message, frozen=True, tag="CannotSaveAlone"):
+class CannotSaveAlone(Message, tag="CannotSaveAlone"):
     """The leader of `machines` cannot write checkpoint `number` without the others. `reason` follows "because"."""
 
     number: int
     reason: str
 
 
-class CannotCheckpoint(Message, frozen=True, tag="CannotCut"):
+class CannotCheckpoint(Message, tag="CannotCut"):
     """The script's state cannot be saved, so a run with `save_every = "auto"` continues without checkpoints."""
 
     reason: str
 
 
-class RequestCheckpoint(Message, frozen=True, tag="CutNow"):
+class RequestCheckpoint(Message, tag="CutNow"):
     """Take a checkpoint now, because the user has pressed Ctrl-C. The reply is `CheckpointDone`."""
 
     machine: int = -1
     """Which of the worker's machines got the signal, if it has several."""
 
 
-class Halted(Message, frozen=True, tag="Halted"):
+class Halted(Message, tag="Halted"):
     """The reply to `Halt`: the worker has reported all its steps and has stopped writing to the shared model."""
 
 
-class AwaitingRelease(Message, frozen=True, tag="Awaited"):
+class AwaitingRelease(Message, tag="Awaited"):
     """The worker has finished its overlapped compute, and now blocks on its contribution from `version`."""
 
     optimizer_index: int = field(name="part")
     version: int
 
 
-class Suspend(Message, frozen=True, tag="Suspend"):
+class Suspend(Message, tag="Suspend"):
     """The run is being preempted: write a checkpoint and exit. With `alone`, only the sender exits."""
 
     alone: bool = False
@@ -235,7 +236,7 @@ class Suspend(Message, frozen=True, tag="Suspend"):
     """Which of the worker's machines got the signal, if it has several."""
 
 
-class Finished(Message, frozen=True, tag="Finished"):
+class Finished(Message, tag="Finished"):
     """The train function has returned."""
 
     early: bool = False
@@ -243,15 +244,15 @@ class Finished(Message, frozen=True, tag="Finished"):
     spans: tuple[Span, ...] = ()
 
 
-class Interrupted(Message, frozen=True, tag="Interrupted"):
+class Interrupted(Message, tag="Interrupted"):
     """The user pressed Ctrl-C. From now on the run tolerates the failure of unresponsive workers."""
 
 
-class WeightsSaved(Message, frozen=True, tag="Saved"):
+class WeightsSaved(Message, tag="Saved"):
     """The final weights are on disk."""
 
 
-class Failed(Message, frozen=True, tag="Failed"):
+class Failed(Message, tag="Failed"):
     """This process ends with an error; `error` is the class's name in `paceline.errors`."""
 
     error: str

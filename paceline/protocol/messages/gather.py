@@ -14,7 +14,7 @@ OPTIMIZER_STEP = "the optimizer's step"
 """The last call with an `order` in each step. Until its release, a worker makes no other."""
 
 
-class Gather(Message, frozen=True, tag="Gather"):
+class Gather(Message, tag="Gather"):
     """A worker's `value` for the all-gather called `name`. The worker waits for `Gathered`.
 
     One that `is_of_step` does not wait for workers without a batch, as an update does not. Nor does one with an
@@ -27,7 +27,7 @@ class Gather(Message, frozen=True, tag="Gather"):
     order: tuple[int, ...] = ()
 
 
-class Gathered(Message, frozen=True, tag="Gathered"):
+class Gathered(Message, tag="Gathered"):
     """The request of each worker, by rank. It is empty for a worker that started after training began."""
 
     requests: dict[int, Gather]

@@ -1,9 +1,10 @@
 """Messages between the machines that form a worker, and server 0, where they meet."""
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.protocol.messages.base import Message
 from paceline.protocol.messages.shard_control import CheckpointFile
+from paceline.utils.records import Record
 
 SERVER = -1
 """Stands for server 0 where a machine's rank is expected."""
@@ -18,7 +19,7 @@ StoredStage = tuple[int, str, int]
 """A stage file on a machine's own disk: its checkpoint's number, its name and its CRC-32."""
 
 
-class OfferedDevice(Struct, frozen=True):
+class OfferedDevice(Record):
     """One of the `count` devices of a `paceline join --devices`, whose random id is `join`. Each is a machine."""
 
     join: str
@@ -26,7 +27,7 @@ class OfferedDevice(Struct, frozen=True):
     count: int
 
 
-class MachineHello(Message, frozen=True, tag="MachineHello"):
+class MachineHello(Message, tag="MachineHello"):
     """The first message on each of a machine's connections to server 0.
 
     `machine` is a random id of the process, and `address` is where other machines can try to reach it. A machine that
@@ -51,7 +52,7 @@ class MachineHello(Message, frozen=True, tag="MachineHello"):
     """Its process id, which stays the same when it runs its script again."""
 
 
-class Roster(Message, frozen=True, tag="Roster"):
+class Roster(Message, tag="Roster"):
     """Tells a machine its group and its `rank` there. Server 0 sends it again whenever a member has reconnected."""
 
     group: str
@@ -64,17 +65,17 @@ class Roster(Message, frozen=True, tag="Roster"):
     """The ranks of the group's other devices from this machine's `paceline join`, each with its device's index."""
 
 
-class StandBy(Message, frozen=True, tag="StandBy"):
+class StandBy(Message, tag="StandBy"):
     """Tells a new machine that it has the place of an idle one, and is needed only when the run restarts."""
 
 
-class MachineTraffic(Message, frozen=True, tag="MachineTraffic"):
+class MachineTraffic(Message, tag="MachineTraffic"):
     """Tells server 0 how many bytes a machine has sent to the others since its last report."""
 
     nbytes: int
 
 
-class Segment(Message, frozen=True, tag="Segment"):
+class Segment(Message, tag="Segment"):
     """Piece `number` of the stream from `source` to `target` (payload: its bytes). `more` continues in the next piece.
 
     `received` acknowledges that many pieces of the opposite stream. A segment without a number does only that.
@@ -88,7 +89,7 @@ class Segment(Message, frozen=True, tag="Segment"):
     more: bool = False
 
 
-class CopyStage(Message, frozen=True, tag="CopyStage"):
+class CopyStage(Message, tag="CopyStage"):
     """Asks a machine to upload its file of checkpoint `number`, or none if that is -1, and to `keep` only these."""
 
     number: int = field(name="cut")
@@ -98,7 +99,7 @@ class CopyStage(Message, frozen=True, tag="CopyStage"):
     """The file's size and checksum in the manifest."""
 
 
-class StageFailed(Message, frozen=True, tag="StageFailed"):
+class StageFailed(Message, tag="StageFailed"):
     """A machine cannot upload its file of checkpoint `number`."""
 
     number: int = field(name="cut")

@@ -6,14 +6,14 @@ from paceline.protocol.findings import Verdict
 from paceline.protocol.messages.base import Message
 
 
-class NextCheckpoint(Message, frozen=True, tag="NextCut"):
+class NextCheckpoint(Message, tag="NextCut"):
     """Ask for a checkpoint after number `has`, which the mirror got from the server process `session`."""
 
     session: str = ""
     has: int = -1
 
 
-class CheckpointOffer(Message, frozen=True, tag="CutOffer"):
+class CheckpointOffer(Message, tag="CutOffer"):
     """The reply to `NextCheckpoint`. `number` is -1 if there is no newer one yet.
 
     `files` has the sizes of the checkpoint's files, the event logs and the settings, by their path in the run folder.

@@ -3,7 +3,7 @@
 from paceline.protocol.messages.base import Message
 
 
-class Progress(Message, frozen=True, tag="Progress"):
+class Progress(Message, tag="Progress"):
     """A worker's state after `read` batches of `epoch`, by component. Empty bytes repeat its previous report.
 
     The `omitted` components are too large to send at every step, or cannot be serialized. The coordinator sets
@@ -17,11 +17,11 @@ class Progress(Message, frozen=True, tag="Progress"):
     behind: int = 0
 
 
-class FetchProgress(Message, frozen=True, tag="FetchProgress"):
+class FetchProgress(Message, tag="FetchProgress"):
     """Request `RunProgress`. The worker counts as entering the run until it sends its own `Progress`."""
 
 
-class RunProgress(Message, frozen=True, tag="RunProgress"):
+class RunProgress(Message, tag="RunProgress"):
     """The furthest report, the dispatcher's `epoch`, and whether other workers are training and will report again."""
 
     report: Progress | None
@@ -31,13 +31,13 @@ class RunProgress(Message, frozen=True, tag="RunProgress"):
     """The report is the last one of this rank, which loads its own data. No newer one will follow."""
 
 
-class SendLargeState(Message, frozen=True, tag="SendLargeState"):
+class SendLargeState(Message, tag="SendLargeState"):
     """Send the omitted components for the worker with this rank and incarnation."""
 
     to: tuple[int, int]
 
 
-class LargeState(Message, frozen=True, tag="LargeState"):
+class LargeState(Message, tag="LargeState"):
     """One chunk of the reply to `SendLargeState`, from byte `start` of `size`."""
 
     to: tuple[int, int]

@@ -1,18 +1,19 @@
 """The messages with which a machine fetches the project and compares libraries, before it joins."""
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 PROJECT_PREFIX = "project/"
 """`ReadFile` names a project's file as `project/PATH/SHA256`. The server only looks that up in its list."""
 
 
-class RequestProject(Message, frozen=True, tag="RequestProject"):
+class RequestProject(Message, tag="RequestProject"):
     """Ask server 0, without `Hello`, for its `ProjectOffer`."""
 
 
-class ProjectFile(Struct, frozen=True):
+class ProjectFile(Record):
     """An offered file. `path` is relative to the project's folder, and `mode` has its permission bits."""
 
     path: str
@@ -22,7 +23,7 @@ class ProjectFile(Struct, frozen=True):
     mode: int = 0o644
 
 
-class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
+class ProjectOffer(Message, tag="ProjectOffer"):
     """The project in the folder called `name`. It has no `name` and no `files` if the run offers nothing.
 
     `command` is the job's. If that is empty, `script` has the train function and its arguments. `withheld` has lines of
@@ -38,15 +39,15 @@ class ProjectOffer(Message, frozen=True, tag="ProjectOffer"):
     folder_modes: dict[str, int] = field(default_factory=dict)
 
 
-class ProjectFileChanged(Message, frozen=True, tag="ProjectFileChanged"):
+class ProjectFileChanged(Message, tag="ProjectFileChanged"):
     """The reply to `ReadFile` if the server no longer has a file as it was offered."""
 
 
-class RequestLibraries(Message, frozen=True, tag="RequestLibraries"):
+class RequestLibraries(Message, tag="RequestLibraries"):
     """Ask server 0, without `Hello`, for its `Libraries`."""
 
 
-class Libraries(Message, frozen=True, tag="Libraries"):
+class Libraries(Message, tag="Libraries"):
     """The serving machine's versions by distribution name. Those `from_source` did not come from a package index."""
 
     versions: dict[str, str]

@@ -14,7 +14,7 @@ CHUNK_BYTES = 1 << 20
 """The largest payload of these messages."""
 
 
-class RelayRequest(Message, frozen=True, tag="RelayRequest"):
+class RelayRequest(Message, tag="RelayRequest"):
     """Asks server 0, without `Hello`, to join this connection to the one on which `target` asks for the same `key`.
 
     `address` is where `source` has tried to reach `target`. A request for another server is passed on to that server.
@@ -26,32 +26,32 @@ class RelayRequest(Message, frozen=True, tag="RelayRequest"):
     address: str
 
 
-class RelayReply(Message, frozen=True, tag="RelayReply"):
+class RelayReply(Message, tag="RelayReply"):
     """If `is_connected`, all later bytes are those of the other end. Otherwise the request may be repeated."""
 
     is_connected: bool
 
 
-class Unreachable(Message, frozen=True, tag="Unreachable"):
+class Unreachable(Message, tag="Unreachable"):
     """A machine tells server 0 that it could not connect to the machine with this rank."""
 
     rank: int
 
 
-class Notice(Message, frozen=True, tag="Notice"):
+class Notice(Message, tag="Notice"):
     """Text from server 0 for the terminal of a process that has joined."""
 
     text: str
 
 
-class RunStatus(Message, frozen=True, tag="RunStatus"):
+class RunStatus(Message, tag="RunStatus"):
     """The fields of a new `Status`, for the terminal of a process that has joined."""
 
     state: State
     detail: str = ""
 
 
-class Relay(Message, frozen=True, tag="Relay"):
+class Relay(Message, tag="Relay"):
     """Chunk `number` of a group's collectives (payload: its bytes). `members` are ranks with their incarnations. With
     `is_sum` every member sends a chunk and receives the sum; otherwise the other members receive this chunk."""
 
@@ -62,14 +62,14 @@ class Relay(Message, frozen=True, tag="Relay"):
     is_sum: bool
 
 
-class Relayed(Message, frozen=True, tag="Relayed"):
+class Relayed(Message, tag="Relayed"):
     """The result of `Relay` (payload: its bytes)."""
 
     generation: int
     number: int
 
 
-class CoClipped(Message, frozen=True, tag="CoClipped"):
+class CoClipped(Message, tag="CoClipped"):
     """Chunk `number` of a gradient that counts only towards the clipping norm of a step (payload: its bytes)."""
 
     optimizer_index: int = field(name="part")

@@ -2,14 +2,15 @@
 
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.model.spec import ModelSpec
 from paceline.policies.core import Key
 from paceline.protocol.messages.base import Message
+from paceline.utils.records import Record
 
 
-class SetUpShard(Message, frozen=True, tag="Setup"):
+class SetUpShard(Message, tag="Setup"):
     """The model's description, from which each shard computes the same chunk layout."""
 
     spec: ModelSpec
@@ -21,7 +22,7 @@ class SetUpShard(Message, frozen=True, tag="Setup"):
     """The number of cores that workers use on this server's host."""
 
 
-class HoldsInitial(Message, frozen=True, tag="HoldsInitial"):
+class HoldsInitial(Message, tag="HoldsInitial"):
     """A joining worker already holds the initial values of these chunks."""
 
     worker: int
@@ -29,15 +30,15 @@ class HoldsInitial(Message, frozen=True, tag="HoldsInitial"):
     chunks: tuple[int, ...]
 
 
-class ShardReady(Message, frozen=True, tag="SetUp"):
+class ShardReady(Message, tag="SetUp"):
     """The reply to `SetUpShard`."""
 
 
-class ShardInitialised(Message, frozen=True, tag="Initialised"):
+class ShardInitialised(Message, tag="Initialised"):
     """The shard has received all its initial weights."""
 
 
-class Staged(Message, frozen=True, tag="Staged"):
+class Staged(Message, tag="Staged"):
     """The shard has all its chunks of these contributions. Each key comes with the number of chunks pushed again."""
 
     contributions: tuple[tuple[Key, int], ...]
@@ -47,7 +48,7 @@ Terms = tuple[tuple[Key, float, float], ...]
 """The terms of a weighted gradient sum, in summation order: key, coefficient, delay compensation strength."""
 
 
-class ComputeNorm(Message, frozen=True, tag="Reduce"):
+class ComputeNorm(Message, tag="Reduce"):
     """Request the squared norm of an update's gradient, for clipping."""
 
     version: int
@@ -55,7 +56,7 @@ class ComputeNorm(Message, frozen=True, tag="Reduce"):
     optimizer_index: int = field(default=0, name="part")
 
 
-class PartialNorm(Message, frozen=True, tag="Reduced"):
+class PartialNorm(Message, tag="Reduced"):
     """The squared L2 norm of this shard's slice of the averaged gradient."""
 
     version: int
@@ -63,7 +64,7 @@ class PartialNorm(Message, frozen=True, tag="Reduced"):
     optimizer_index: int = field(default=0, name="part")
 
 
-class Update(Message, frozen=True, tag="Update"):
+class Update(Message, tag="Update"):
     """Step the optimizer with the weighted sum of `terms`, and stream the resulting `version` to the workers `to`."""
 
     version: int
@@ -81,17 +82,17 @@ class Update(Message, frozen=True, tag="Update"):
     """From now on, delay `Staged` until this many contributions are complete."""
 
 
-class FlushStaged(Message, frozen=True, tag="Hurry"):
+class FlushStaged(Message, tag="Hurry"):
     """Report each contribution at once, because fewer than `Update.together` may arrive."""
 
 
-class DropGradient(Message, frozen=True, tag="Drop"):
+class DropGradient(Message, tag="Drop"):
     """Free a contribution that no update will use."""
 
     key: Key
 
 
-class SendWeights(Message, frozen=True, tag="Send"):
+class SendWeights(Message, tag="Send"):
     """Send the optimizer groups in `versions` to `workers`. `everything` includes the frozen parameters."""
 
     workers: tuple[int, ...]
@@ -100,20 +101,20 @@ class SendWeights(Message, frozen=True, tag="Send"):
     remember: bool = False
 
 
-class ResolveEdit(Message, frozen=True, tag="Adopt"):
+class ResolveEdit(Message, tag="Adopt"):
     """Apply a worker's pending model edit if `use` is set, and otherwise drop it."""
 
     worker: int
     use: bool
 
 
-class SendOptimizerState(Message, frozen=True, tag="SendState"):
+class SendOptimizerState(Message, tag="SendState"):
     """Send the optimizer's state to a worker."""
 
     worker: int
 
 
-class ForgetWorker(Message, frozen=True, tag="Forget"):
+class ForgetWorker(Message, tag="Forget"):
     """Drop everything that a departed worker has staged, except for the contributions in `but`."""
 
     worker: int
@@ -121,15 +122,15 @@ class ForgetWorker(Message, frozen=True, tag="Forget"):
     but: tuple[Key, ...] = ()
 
 
-class SaveTables(Message, frozen=True, tag="Keep"):
+class SaveTables(Message, tag="Keep"):
     """Write the rows of all sparse tables to disk."""
 
 
-class TablesSaved(Message, frozen=True, tag="Kept"):
+class TablesSaved(Message, tag="Kept"):
     """The reply to `SaveTables`."""
 
 
-class SaveCheckpoint(Message, frozen=True, tag="SaveCut"):
+class SaveCheckpoint(Message, tag="SaveCut"):
     """Write checkpoint `number`. Workers save the state that they captured last. Shards save their state at this
     point in the command sequence, and take common buffers from `newest`, the optimizer group updated last."""
 
@@ -137,11 +138,11 @@ class SaveCheckpoint(Message, frozen=True, tag="SaveCut"):
     newest: int = 0
 
 
-class SnapshotTaken(Message, frozen=True, tag="Copied"):
+class SnapshotTaken(Message, tag="Copied"):
     """The shard has copied the shared-memory model, so workers may write to it again."""
 
 
-class CheckpointFile(Struct, frozen=True):
+class CheckpointFile(Record):
     """The name, size and checksum of one file in a checkpoint."""
 
     file: str
@@ -149,7 +150,7 @@ class CheckpointFile(Struct, frozen=True):
     crc32: int
 
 
-class CheckpointSaved(Message, frozen=True, tag="CutSaved"):
+class CheckpointSaved(Message, tag="CutSaved"):
     """A shard or worker has written the files `parts` of checkpoint `number`, unless there was a `problem`."""
 
     number: int = field(name="cut")
@@ -157,14 +158,14 @@ class CheckpointSaved(Message, frozen=True, tag="CutSaved"):
     problem: str = ""
 
 
-class GraceExpired(Message, frozen=True, tag="Due"):
+class GraceExpired(Message, tag="Due"):
     """The coordinator's timer: the update after `version` must stop waiting for stragglers."""
 
     optimizer_index: int = field(name="part")
     version: int
 
 
-class Shutdown(Message, frozen=True, tag="Close"):
+class Shutdown(Message, tag="Close"):
     """The run is over. A server passes this on over the data links that it is about to close."""
 
     keeps_stages: bool = False

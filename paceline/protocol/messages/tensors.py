@@ -4,13 +4,13 @@ from paceline.model.spec import StateEntry
 from paceline.protocol.messages.base import Message
 
 
-class InitialChunk(Message, frozen=True, tag="Init"):
+class InitialChunk(Message, tag="Init"):
     """The initial weights of one chunk (payload: its bytes)."""
 
     chunk: int
 
 
-class Push(Message, frozen=True, tag="Push"):
+class Push(Message, tag="Push"):
     """One chunk of a gradient (payload: the `present` slices, or all if None). A later `attempt` replaces an earlier
     one. With `shared` the bytes are in the worker's shared-memory segment; a `codec` has compressed them."""
 
@@ -22,7 +22,7 @@ class Push(Message, frozen=True, tag="Push"):
     codec: str = ""
 
 
-class EditWeights(Message, frozen=True, tag="Edit"):
+class EditWeights(Message, tag="Edit"):
     """A chunk that the script edited (payload: its bytes). With `read`, the bytes from before the edit follow, so that
     the shard can preserve concurrent updates."""
 
@@ -30,27 +30,27 @@ class EditWeights(Message, frozen=True, tag="Edit"):
     read: bool = False
 
 
-class EditOptimizerState(Message, frozen=True, tag="EditState"):
+class EditOptimizerState(Message, tag="EditState"):
     """A chunk's optimizer state that the script edited (payload: the bytes of its tensors)."""
 
     chunk: int
     entries: tuple[StateEntry, ...]
 
 
-class EditReceived(Message, frozen=True, tag="Edited"):
+class EditReceived(Message, tag="Edited"):
     """Acknowledges an edit, and says whether it differs from the shard's copy."""
 
     differs: bool
 
 
-class OptimizerState(Message, frozen=True, tag="OptimizerState"):
+class OptimizerState(Message, tag="OptimizerState"):
     """The optimizer's state of a chunk (payload: the bytes of its tensors)."""
 
     chunk: int
     entries: tuple[StateEntry, ...]
 
 
-class Weights(Message, frozen=True, tag="Values"):
+class Weights(Message, tag="Values"):
     """One chunk of the parameters at `version` (payload: its bytes).
 
     If `slot` is 0 or more, the bytes stay in that shared-memory segment until the worker acknowledges number `sent`.
@@ -70,7 +70,7 @@ class Weights(Message, frozen=True, tag="Values"):
     """The time since the worker's last gradient reached the shard. The link does not cause this part of an exchange."""
 
 
-class PullRows(Message, frozen=True, tag="Pull"):
+class PullRows(Message, tag="Pull"):
     """Request rows of a sparse table once the shard has reached version `after` (payload: 64-bit row ids).
 
     With `lists_ids`, there is no payload, and the reply has the ids of all rows that the shard has updated.
@@ -82,27 +82,27 @@ class PullRows(Message, frozen=True, tag="Pull"):
     lists_ids: bool = False
 
 
-class Rows(Message, frozen=True, tag="Rows"):
+class Rows(Message, tag="Rows"):
     """The reply to `PullRows` (payload: the rows, in the requested order)."""
 
     request: int
     version: int
 
 
-class OfferSegment(Message, frozen=True, tag="Share"):
+class OfferSegment(Message, tag="Share"):
     """The worker's shared-memory segment, which holds its gradients and its acknowledgement for each shard."""
 
     path: str
     nbytes: int
 
 
-class SegmentMapped(Message, frozen=True, tag="Shared"):
+class SegmentMapped(Message, tag="Shared"):
     """The shard has mapped the worker's segment, unless there was a `problem`."""
 
     problem: str = ""
 
 
-class WeightSegment(Message, frozen=True, tag="Slot"):
+class WeightSegment(Message, tag="Slot"):
     """A shard's shared-memory segment, which holds one copy of its chunks."""
 
     slot: int

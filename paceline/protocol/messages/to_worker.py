@@ -1,28 +1,29 @@
 """Messages from the coordinator to a worker."""
 
-from msgspec import Struct, field
+from msgspec import field
 
 from paceline.protocol.messages.base import Message
 from paceline.protocol.messages.from_worker import Gpu
+from paceline.utils.records import Record
 
 
-class UploadWeights(Message, frozen=True, tag="Provide"):
+class UploadWeights(Message, tag="Provide"):
     """Upload these chunks to the shards as the run's initial weights."""
 
     chunks: tuple[int, ...]
 
 
-class WriteArchive(Message, frozen=True, tag="WriteArchive"):
+class WriteArchive(Message, tag="WriteArchive"):
     """Write your frozen parameters and buffers to the run folder, and answer with `ArchiveWritten`."""
 
 
-class Archived(Message, frozen=True, tag="Archived"):
+class Archived(Message, tag="Archived"):
     """The digests of the tensors in the frozen-weight archive, by name."""
 
     digests: dict[str, str]
 
 
-class GroupMember(Struct, frozen=True):
+class GroupMember(Record):
     """The identity and address of a worker in an all-reduce or gossip group."""
 
     rank: int
@@ -34,7 +35,7 @@ class GroupMember(Struct, frozen=True):
     """The address, host and GPU of each rank of a split worker."""
 
 
-class Group(Message, frozen=True, tag="Group"):
+class Group(Message, tag="Group"):
     """A new all-reduce group, in which unfinished collectives of earlier generations are retried. The ranks in `new`
     first receive the weights, buffers and optimizer state from `source`."""
 
@@ -46,13 +47,13 @@ class Group(Message, frozen=True, tag="Group"):
     """The number of transports that have failed to connect. Members that have another one skip so many."""
 
 
-class AverageModels(Message, frozen=True, tag="Average"):
+class AverageModels(Message, tag="Average"):
     """Gossip training has ended, and the members average their models."""
 
     group: Group
 
 
-class ContributeZeros(Message, frozen=True, tag="Fill"):
+class ContributeZeros(Message, tag="Fill"):
     """Join the next all-reduce with zeros, announce it with weight 0, and apply the update. `step` is below -1 to tell
     it from the script's steps. In gossip, take part in all rounds up to `step`."""
 
@@ -60,7 +61,7 @@ class ContributeZeros(Message, frozen=True, tag="Fill"):
     optimizer_index: int = field(default=0, name="part")
 
 
-class Release(Message, frozen=True, tag="Go"):
+class Release(Message, tag="Go"):
     """The result of `step`: the worker may continue from `version` of its optimizer group, unless `stop` is set.
 
     `staleness` and `discarded` describe the contribution's outcome, and `group` replaces the all-reduce group. The
@@ -85,14 +86,14 @@ class Release(Message, frozen=True, tag="Go"):
     """In the first release: the run has a position that a new process must enter."""
 
 
-class WeightsSent(Message, frozen=True, tag="Now"):
+class WeightsSent(Message, tag="Now"):
     """The reply to `FetchWeights`: the shards are sending the weights at these `versions`."""
 
     versions: tuple[int, ...]
     everything: bool = False
 
 
-class Batch(Message, frozen=True, tag="Granted"):
+class Batch(Message, tag="Granted"):
     """A batch with the id `grant`, as ranges of the epoch's sample order. A stalled worker also gets fresh weights."""
 
     grant: int
@@ -105,13 +106,13 @@ class Batch(Message, frozen=True, tag="Granted"):
     """How many of the epoch's examples all workers have received so far, including these."""
 
 
-class NoBatch(Message, frozen=True, tag="Empty"):
+class NoBatch(Message, tag="Empty"):
     """No batch is available now, but the epoch is not over."""
 
     epoch: int
 
 
-class EpochOver(Message, frozen=True, tag="Over"):
+class EpochOver(Message, tag="Over"):
     """The epoch has ended for this worker."""
 
     epoch: int
@@ -121,7 +122,7 @@ class EpochOver(Message, frozen=True, tag="Over"):
     """The weights from which all workers continue."""
 
 
-class CheckpointDue(Message, frozen=True, tag="CutDue"):
+class CheckpointDue(Message, tag="CutDue"):
     """Capture worker state at every batch and reply with `StateCaptured`, until `SaveCheckpoint` arrives. The run exits
     after the `last` checkpoint, so pending local updates must be sent first. A `number` of -1 cancels the request.
 
@@ -134,34 +135,34 @@ class CheckpointDue(Message, frozen=True, tag="CutDue"):
     alone: bool = False
 
 
-class CheckpointDone(Message, frozen=True, tag="CutDone"):
+class CheckpointDone(Message, tag="CutDone"):
     """The reply to `RequestCheckpoint`. `outcome` says which checkpoint was saved, or why none was."""
 
     outcome: str = ""
 
 
-class Halt(Message, frozen=True, tag="Halt"):
+class Halt(Message, tag="Halt"):
     """Stop writing to the shared-memory model while it is copied for a checkpoint. With `over`, continue."""
 
     over: bool = False
 
 
-class RunStopped(Message, frozen=True, tag="RunStopped"):
+class RunStopped(Message, tag="RunStopped"):
     """The user, and not a script, has stopped the run. This precedes the first message that has `stop` set."""
 
 
-class Goodbye(Message, frozen=True, tag="Bye"):
+class Goodbye(Message, tag="Bye"):
     """The worker may exit. With `save`, it first receives the final weights at `versions` and writes them."""
 
     save: bool
     versions: tuple[int, ...] = ()
 
 
-class LeaseExpired(Message, frozen=True, tag="Lapsed"):
+class LeaseExpired(Message, tag="Lapsed"):
     """The worker timed out and was removed. It may rejoin as its next incarnation."""
 
 
-class Abort(Message, frozen=True, tag="Abort"):
+class Abort(Message, tag="Abort"):
     """The receiver must exit with this error."""
 
     error: str

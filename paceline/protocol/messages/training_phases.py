@@ -4,19 +4,19 @@ from paceline.protocol.messages.agreement import Span
 from paceline.protocol.messages.base import Message
 
 
-class EndPhase(Message, frozen=True, tag="EndStage"):
+class EndPhase(Message, tag="EndStage"):
     """The worker makes no more steps in this phase. It repeats the message once it `has_loaded` the phase's result."""
 
     has_loaded: bool = False
     spans: tuple[Span, ...] = ()
 
 
-class PhaseEnded(Message, frozen=True, tag="StageEnded"):
+class PhaseEnded(Message, tag="StageEnded"):
     """All workers have sent the same `EndPhase`. The phase had `updates`. With `stop`, no other phase may follow."""
 
     updates: int
     stop: bool = False
 
 
-class ClearShard(Message, frozen=True, tag="ClearShard"):
+class ClearShard(Message, tag="ClearShard"):
     """Free the shard of a phase that has ended."""

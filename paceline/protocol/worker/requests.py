@@ -11,29 +11,27 @@ from typing import Any
 
 from paceline.errors import Stopped, StopRequested
 from paceline.protocol import messages as m
+from paceline.utils.records import Record
 
 
 class LeaseExpired(Exception):
     """The coordinator has timed this worker out, so its pending requests get no reply."""
 
 
-class Command:
+class Command(Record):
     """An I/O operation that a coroutine asks its driver to perform."""
 
 
-@dataclass(frozen=True, slots=True)
 class Reconnect(Command):
     """Drop all server links, call `WorkerProtocol.next_incarnation`, and connect again."""
 
 
-@dataclass(frozen=True, slots=True)
 class Send(Command):
     """Send a message to the coordinator."""
 
     message: m.Message
 
 
-@dataclass(frozen=True, slots=True)
 class Await(Command):
     """Wait for and return a message of these kinds. A wait that depends on `others` can be interrupted by Ctrl-C."""
 

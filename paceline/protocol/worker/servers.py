@@ -8,26 +8,22 @@ from paceline.protocol import messages as m
 from paceline.protocol.worker.requests import Await, Command, Coroutine, Send, WeightSync, WorkerProtocol
 
 
-@dataclass(frozen=True, slots=True)
 class Upload(Command):
     """Send the initial weights of these chunks to their shards."""
 
     chunks: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
 class ReceiveWeights(Command):
     """Load arriving chunks (`ChunkArrivals.pop_ready`) into the model until none of these is missing."""
 
     chunks: frozenset[int]
 
 
-@dataclass(frozen=True, slots=True)
 class HashWeights(Command):
     """Return a hash of the model's weights, or nothing if other workers may already have changed them."""
 
 
-@dataclass(frozen=True, slots=True)
 class SendEdits(Command):
     """Send the script's edits since the last step to the shards, and return whether there were any."""
 
