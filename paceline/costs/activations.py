@@ -3,7 +3,7 @@
 import math
 from typing import Literal
 
-from paceline.costs.units import Bytes, Count, checked
+from paceline.costs.units import ONE, Bytes, Count, checked
 from paceline.errors import JobError
 
 Recompute = Literal["none", "selective", "full"]
@@ -15,7 +15,7 @@ def layer(
     sequence: Count,
     hidden: Count,
     heads: Count,
-    tensor: Count = Count(1),  # noqa: B008 - quantities do not change
+    tensor: Count = ONE,
     sequence_parallel: bool = False,
     recompute: Recompute = "none",
 ) -> Bytes:
@@ -44,8 +44,8 @@ def layer(
 def first_stage(
     per_layer: Bytes,
     layers: Count,
-    stages: Count = Count(1),  # noqa: B008
-    chunks: Count = Count(1),  # noqa: B008
+    stages: Count = ONE,
+    chunks: Count = ONE,
     micro_batches: Count | None = None,
 ) -> Bytes:
     """Activation memory of the first pipeline stage, which is the fullest under 1F1B.
@@ -94,7 +94,7 @@ def logits(
     micro_batch: Count,
     sequence: Count,
     vocabulary: Count,
-    tensor: Count = Count(1),  # noqa: B008
+    tensor: Count = ONE,
 ) -> Bytes:
     """Size of the 32-bit logits: 4 s b V / t. Their gradient briefly doubles it. Source: Korthikanti et al. 2022,
     section 4.3.
@@ -102,8 +102,6 @@ def logits(
     >>> logits(1, 2048, 51200)
     Bytes('419.4 MB')
     """
-    if tensor < 1:
-        raise JobError(f"{tensor} tensor-parallel devices", "give 1 or more")
     return Bytes(4 * sequence * micro_batch * vocabulary / tensor)
 
 
@@ -112,7 +110,7 @@ def attention_buffer(
     micro_batch: Count,
     sequence: Count,
     heads: Count,
-    tensor: Count = Count(1),  # noqa: B008
+    tensor: Count = ONE,
 ) -> Bytes:
     """Temporary 16-bit score matrices of one layer with unfused attention: 2 a s² b / t.
 

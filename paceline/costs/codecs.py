@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import Literal
 
+from paceline.costs.transfer import rate
 from paceline.costs.units import BitsPerSecond, Bytes, Count, Ratio, Seconds, Share, checked
 from paceline.errors import JobError
 
@@ -99,8 +100,6 @@ def ratio(whole: Bytes, coded: Bytes) -> Ratio:
     >>> ratio("100 MB", "25 MB")
     Ratio('4.00 ×')
     """
-    if not coded:
-        raise JobError("coded = 0 B", "give the coded size")
     return Ratio(whole / coded)
 
 
@@ -126,6 +125,4 @@ def coded_time(coded: Bytes, link: BitsPerSecond, coding: Seconds) -> Seconds:
     >>> coded_time("25 MB", "1 Gbit/s", "20 ms")
     Seconds('220 ms')
     """
-    if not link:
-        raise JobError("a link of 0 bit/s", "give a rate above 0")
-    return Seconds(coding + coded / link.bytes_per_s)
+    return Seconds(coding + coded / rate(link))

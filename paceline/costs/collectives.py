@@ -4,7 +4,7 @@ import math
 from typing import Literal
 
 from paceline.costs.transfer import NO_TIME, rate
-from paceline.costs.units import BitsPerSecond, Bytes, BytesPerSecond, Count, Seconds, checked
+from paceline.costs.units import ONE, BitsPerSecond, Bytes, BytesPerSecond, Count, Seconds, checked
 from paceline.errors import JobError
 
 Operation = Literal["all-reduce", "all-gather", "reduce-scatter", "broadcast", "reduce", "all-to-all"]
@@ -70,8 +70,6 @@ def summing(payload: Bytes, ranks: Count, sums: BytesPerSecond) -> Seconds:
     Seconds('75 ms')
     """
     _check(ranks)
-    if not sums:
-        raise JobError("sums at 0 B/s", "give a rate above 0")
     return Seconds((ranks - 1) / ranks * payload / sums)
 
 
@@ -112,7 +110,7 @@ def ring_over_groups(
     payload: Bytes,
     ranks: Count,
     link: BitsPerSecond,
-    crossings: Count = Count(1),  # noqa: B008
+    crossings: Count = ONE,
     latency: Seconds = NO_TIME,
 ) -> Seconds:
     """2 (n − 1) (a + c S/(n B)): a ring that crosses each group's single uplink c times. c is 1 if a group's ranks are
@@ -178,8 +176,6 @@ def bus_bandwidth(payload: Bytes, time: Seconds, ranks: Count, operation: Operat
     BytesPerSecond('175 GB/s')
     """
     _check(ranks)
-    if not time:
-        raise JobError("a time of 0 s", "give the measured time")
     part = (ranks - 1) / ranks
     factor = {"all-reduce": 2 * part, "broadcast": 1.0, "reduce": 1.0}.get(operation, part)
     return BytesPerSecond(payload / time * factor)

@@ -1,11 +1,8 @@
 """Parameter counts, FLOPs and hardware utilisation of transformers."""
 
-from typing import Literal
-
-from paceline.costs.units import Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Share, checked
+from paceline.costs.activations import Recompute
+from paceline.costs.units import ONE, Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Share, checked
 from paceline.errors import JobError
-
-Recompute = Literal["none", "selective", "full"]
 
 
 @checked
@@ -69,7 +66,7 @@ def token_flops(parameters: Count, layers: Count, hidden: Count, sequence: Count
 
 
 @checked
-def utilisation(work: Flops, time: Seconds, peak: FlopsPerSecond, devices: Count = Count(1)) -> Share:  # noqa: B008
+def utilisation(work: Flops, time: Seconds, peak: FlopsPerSecond, devices: Count = ONE) -> Share:
     """work / (n t peak): MFU for model FLOPs, or HFU for executed FLOPs. Raises JobError above 100%.
 
     >>> utilisation("1 PFLOP", "10 s", "312 TFLOP/s")
@@ -88,8 +85,6 @@ def compute_time(work: Flops, peak: FlopsPerSecond, devices: Count, reached: Sha
     >>> compute_time("4.5 EFLOP", "312 TFLOP/s", 1024, "50%")
     Seconds('28.17 s')
     """
-    if not devices * peak * reached:
-        raise JobError("total throughput is 0", "give devices, a peak and a share above 0")
     return Seconds(work / (devices * peak * reached))
 
 
@@ -100,8 +95,6 @@ def roofline(work: Flops, moved: Bytes, peak: FlopsPerSecond, bandwidth: BytesPe
     >>> roofline("1 TFLOP", "10 GB", "100 TFLOP/s", "1 TB/s")
     Seconds('10 ms')
     """
-    if not peak * bandwidth:
-        raise JobError("peak or bandwidth is 0", "give both above 0")
     return Seconds(max(work / peak, moved / bandwidth))
 
 
@@ -112,6 +105,4 @@ def days(total: Flops, per_device: FlopsPerSecond, devices: Count) -> Seconds:
     >>> days("100 ZFLOP", "150 TFLOP/s", 1024)
     Seconds('7.535 d')
     """
-    if not per_device * devices:
-        raise JobError("total throughput is 0", "give devices and a rate above 0")
     return Seconds(total / (per_device * devices))

@@ -8,7 +8,7 @@ measured figures, by the figure's name, as in `{"latency_s": (1e-5, 2e-5), "curv
 import datetime
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
@@ -41,8 +41,7 @@ class Host:
     stolen: float = 0.0
 
     def __post_init__(self) -> None:
-        for key in ("cores", "memory_bytes", "load", "stolen"):
-            _at_least(key, getattr(self, key), 0)
+        _not_negative(self, "cores", "memory_bytes", "load", "stolen")
 
 
 @dataclass(frozen=True)
@@ -76,25 +75,15 @@ class Device:
 
     def __post_init__(self) -> None:
         _choice("kind", self.kind, ("cpu", "gpu"))
-        _at_least("cores", self.cores, 0)
-        _at_least("memory_bytes", self.memory_bytes, 0)
-        _above_zero("copy_bytes_per_s", self.copy_bytes_per_s)
-        for dtype, flops in self.matmul_flops.items():
-            _above_zero(f"matmul_flops.{dtype}", flops)
-        if self.price_per_hour is not None:
-            _at_least("price_per_hour", self.price_per_hour, 0)
+        _not_negative(self, "cores", "memory_bytes", "price_per_hour")
+        _positive(self, "copy_bytes_per_s", "memory_bytes_per_s", "power_w")
+        _positive(self, "matmul_flops", "peak_flops", "attention_flops")
         for dtype, flops in self.peak_flops.items():
-            _above_zero(f"peak_flops.{dtype}", flops)
             if self.matmul_flops.get(dtype, 0.0) > flops:
                 what = f"matmul_flops.{dtype} = {self.matmul_flops[dtype]:g} is above the peak of {flops:g}"
                 raise JobError(what, "give the dense peak, and a measured throughput below it")
-        for kernel, flops in self.attention_flops.items():
-            _above_zero(f"attention_flops.{kernel}", flops)
         if self.sustained is not None and not 0 < self.sustained <= 1:
             raise JobError(f"sustained = {self.sustained}", "give a fraction above 0 and at most 1")
-        for key in ("memory_bytes_per_s", "power_w"):
-            if getattr(self, key) is not None:
-                _above_zero(key, getattr(self, key))
         _check_spread(self.spread)
 
     def reached_flops(self, dtype: str, share: float = REACHED) -> float:
@@ -115,8 +104,8 @@ class Switch:
     bits_per_s: float
 
     def __post_init__(self) -> None:
-        _at_least("setup_s", self.setup_s, 0)
-        _above_zero("bits_per_s", self.bits_per_s)
+        _not_negative(self, "setup_s")
+        _positive(self, "bits_per_s")
 
     def reduce_s(self, nbytes: float) -> float:
         """Seconds of an all-reduce.
@@ -145,7 +134,7 @@ class Link:
 
     def __post_init__(self) -> None:
         _choice("kind", self.kind, get_args(Kind))
-        _at_least("latency_s", self.latency_s, 0)
+        _not_negative(self, "latency_s")
         if not self.curve:
             raise JobError("curve is empty", "give pairs of payload bytes and bits per second, as [[1000, 1e9]]")
         last_bytes, last_s = 0, 0.0
@@ -203,10 +192,8 @@ class InRun:
     server_s: float = 0.0
 
     def __post_init__(self) -> None:
-        for key in ("computing", "exchange"):
-            _above_zero(key, getattr(self, key))
-        for key in ("worker_s", "server_s"):
-            _at_least(key, getattr(self, key), 0)
+        _positive(self, "computing", "exchange")
+        _not_negative(self, "worker_s", "server_s")
 
 
 @dataclass(frozen=True)
@@ -232,11 +219,8 @@ class Model:
     crowded: float | None = None
 
     def __post_init__(self) -> None:
-        for key in ("parameters", "parameters_bytes", "threads", "forward_s", "backward_s", "optimizer_s"):
-            _at_least(key, getattr(self, key), 0)
-        for key in ("together", "crowded"):
-            if getattr(self, key) is not None:
-                _above_zero(key, getattr(self, key))
+        _not_negative(self, "parameters", "parameters_bytes", "threads", "forward_s", "backward_s", "optimizer_s")
+        _positive(self, "together", "crowded")
         _check_spread(self.spread)
 
     @property
@@ -270,8 +254,7 @@ class Work:
     byte_s: float = 0.0
 
     def __post_init__(self) -> None:
-        for key in ("step_s", "tensor_s", "byte_s"):
-            _at_least(key, getattr(self, key), 0)
+        _not_negative(self, "step_s", "tensor_s", "byte_s")
 
 
 @dataclass(frozen=True)
@@ -302,9 +285,8 @@ class Serving:
     server_bytes: int = 0
 
     def __post_init__(self) -> None:
-        _above_zero("together", self.together)
-        for key in ("worker_bytes", "server_bytes"):
-            _at_least(key, getattr(self, key), 0)
+        _positive(self, "together")
+        _not_negative(self, "worker_bytes", "server_bytes")
 
 
 @dataclass(frozen=True)
@@ -349,6 +331,26 @@ def _named[T](kind: str, name: str, items: Iterable[T]) -> T:
     if name not in known:
         raise JobError(f"the profile has no {kind} {name!r}", nearest(name, list(known)))
     return known[name]
+
+
+def _not_negative(entry: object, *keys: str) -> None:
+    for key, value in _figures(entry, keys):
+        _at_least(key, value, 0)
+
+
+def _positive(entry: object, *keys: str) -> None:
+    for key, value in _figures(entry, keys):
+        _above_zero(key, value)
+
+
+def _figures(entry: object, keys: Iterable[str]) -> Iterator[tuple[str, float]]:
+    """Yield the name and the value of each figure in these fields. A field may be a table of figures, or unset."""
+    for key in keys:
+        value = getattr(entry, key)
+        if isinstance(value, dict):
+            yield from ((f"{key}.{name}", each) for name, each in value.items())
+        elif value is not None:
+            yield key, value
 
 
 def _at_least(key: str, value: float, low: float) -> None:

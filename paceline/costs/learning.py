@@ -3,10 +3,8 @@
 import math
 from typing import Literal
 
-from paceline.costs.units import Count, Number, Ratio, Seconds, Share, checked
+from paceline.costs.units import ONE, Count, Number, Ratio, Seconds, Share, checked
 from paceline.errors import JobError
-
-ONE = Count(1)
 
 
 @checked
@@ -27,8 +25,6 @@ def scaled_rate(base: Number, base_batch: Count, batch: Count, rule: Literal["li
     >>> scaled_rate(0.1, 256, 8192), scaled_rate(0.1, 256, 1024, "sqrt")
     (Number('3.2'), Number('0.2'))
     """
-    if not base_batch:
-        raise JobError("base_batch = 0", "give the batch size of the base learning rate")
     ratio = batch / base_batch
     return Number(base * (ratio if rule == "linear" else math.sqrt(ratio)))
 
@@ -52,8 +48,6 @@ def speedup(one: Seconds, parallel: Seconds) -> Ratio:
     >>> speedup("480 min", "75 min")
     Ratio('6.40 ×')
     """
-    if not parallel:
-        raise JobError("parallel = 0 s", "give the time that the workers took together")
     return Ratio(one / parallel)
 
 
@@ -64,8 +58,6 @@ def efficiency(one: Seconds, parallel: Seconds, workers: Count) -> Ratio:
     >>> efficiency("480 min", "75 min", 8)
     Ratio('0.80 ×')
     """
-    if not workers:
-        raise JobError("0 workers", "give 1 or more")
     return Ratio(speedup(one, parallel) / workers)
 
 
@@ -89,8 +81,6 @@ def ideal_time(one: Seconds, workers: Count) -> Seconds:
     >>> ideal_time("64 d", 16)
     Seconds('4 d')
     """
-    if not workers:
-        raise JobError("0 workers", "give 1 or more")
     return Seconds(one / workers)
 
 
@@ -101,8 +91,6 @@ def amdahl(serial: Share, workers: Count) -> Ratio:
     >>> amdahl("5%", 16)
     Ratio('9.14 ×')
     """
-    if not workers:
-        raise JobError("0 workers", "give 1 or more")
     return Ratio(1 / (serial + (1 - serial) / workers))
 
 
@@ -126,8 +114,6 @@ def steps_for_batch(batch: Number, noise_scale: Number, least_steps: Count) -> N
     >>> steps_for_batch(256, 1024, 1000)
     Number('5000')
     """
-    if not batch:
-        raise JobError("batch = 0", "give 1 or more")
     return Number(least_steps * (1 + noise_scale / batch))
 
 
@@ -139,8 +125,6 @@ def effective_throughput(throughput: Number, batch: Number, noise_scale: Number)
     >>> effective_throughput(1000, 1024, 1024)
     Number('500')
     """
-    if not noise_scale:
-        raise JobError("noise_scale = 0", "give the gradient noise scale, in examples")
     return Number(throughput / (1 + batch / noise_scale))
 
 

@@ -14,8 +14,6 @@ def step_time(compute: Seconds, exchange: Seconds, every: Count) -> Seconds:
     >>> step_time("100 ms", "400 ms", 8)
     Seconds('150 ms')
     """
-    if not every:
-        raise JobError("every = 0", "give 1 or more steps")
     return Seconds(compute + exchange / every)
 
 
@@ -26,8 +24,6 @@ def share_of_exchange(compute: Seconds, exchange: Seconds, every: Count) -> Shar
     >>> share_of_exchange("100 ms", "400 ms", 8)
     Share('33.3%')
     """
-    if not compute * every + exchange:
-        raise JobError("the step time is 0", "give a compute time above 0")
     return Share(exchange / (every * compute + exchange))
 
 
@@ -38,8 +34,6 @@ def cadence(compute: Seconds, exchange: Seconds, share: Share) -> Count:
     >>> cadence("100 ms", "400 ms", "10%")
     Count('36')
     """
-    if not compute or not share:
-        raise JobError("compute or share is 0", "give both above 0")
     return Count(max(1, math.ceil(exchange * (1 - share) / (share * compute) - 1e-9)))
 
 

@@ -126,8 +126,6 @@ def per_server(state: Bytes, servers: Count) -> Bytes:
     >>> per_server("112 GB", 4)
     Bytes('28 GB')
     """
-    if servers < 1:
-        raise JobError(f"{servers} servers", "give 1 or more")
     return Bytes(state / servers)
 
 

@@ -58,6 +58,4 @@ def per_token(cost: Money, tokens: Count) -> Money:
     >>> per_token(1000, "1B")
     Money('1.00')
     """
-    if not tokens:
-        raise JobError("0 tokens", "give 1 or more")
     return Money(cost / tokens * 1e6)

@@ -2,11 +2,10 @@
 
 from typing import Literal
 
-from paceline.costs.units import Count, Ratio, Seconds, Share, checked
+from paceline.costs.units import ONE, Count, Ratio, Seconds, Share, checked
 from paceline.errors import JobError
 
 Schedule = Literal["gpipe", "1f1b", "interleaved", "zero-bubble"]
-ONE = Count(1)
 
 
 def _check(stages: Count, micro_batches: Count) -> None:

@@ -25,8 +25,6 @@ def added(forward: Flops, backward: Flops, again: Flops) -> Ratio:
     >>> added("1 TFLOP", "2 TFLOP", "1 TFLOP")
     Ratio('1.33 ×')
     """
-    if not forward + backward:
-        raise JobError("no operations", "give those of forward and backward")
     return Ratio((forward + backward + again) / (forward + backward))
 
 

@@ -13,8 +13,6 @@ def mean_time_between(mtbf: Seconds, machines: Count) -> Seconds:
     >>> mean_time_between("3000 d", 1024)
     Seconds('2.93 d')
     """
-    if not machines:
-        raise JobError("0 machines", "give 1 or more")
     return Seconds(mtbf / machines)
 
 

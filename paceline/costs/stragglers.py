@@ -63,8 +63,6 @@ def slowdown(workers: Count, least: Seconds, spread: Seconds, law: Law = "expone
     Ratio('1.48 ×')
     """
     mean = least + (spread if law == "exponential" else spread / 2 if law == "uniform" else 0.0)
-    if not mean:
-        raise JobError("a mean time of 0 s", "give a time above 0")
     return Ratio(expected_kth(workers, workers, least, spread, law) / mean)
 
 

@@ -2,11 +2,8 @@
 
 from typing import Literal
 
-from paceline.costs.units import BitsPerSecond, Bytes, Count, Number, Seconds, checked
+from paceline.costs.units import NO_TIME, ONE, BitsPerSecond, Bytes, Count, Number, Seconds, checked
 from paceline.errors import JobError
-
-NO_TIME = Seconds(0)
-ONE = Count(1)
 
 
 def rate(link: BitsPerSecond) -> float:

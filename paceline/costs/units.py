@@ -299,6 +299,10 @@ class Count(Quantity):
         return str(int(self)) if self < 1e6 else f"{float(self):.4g}"
 
 
+ONE = Count(1)
+NO_TIME = Seconds(0)
+
+
 def choice(name: str, value: object, choices: Collection[str]) -> str:
     """Return the choice that `value` spells or is a usual synonym of. Raises UnitError if there is none."""
     synonyms = SYNONYMS | (dict.fromkeys(("no", "off", "false"), "none") if "none" in choices else {})

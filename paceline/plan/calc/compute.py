@@ -4,10 +4,9 @@ from collections.abc import Iterator
 
 from paceline.costs import compute as costs
 from paceline.costs.compute import Recompute
-from paceline.costs.units import Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Share
+from paceline.costs.units import ONE, Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Share
 from paceline.plan.calc.registry import Line, entry
 
-ONE = Count(1)
 HALF = Share(0.5)
 
 

@@ -4,10 +4,8 @@ from collections.abc import Iterator
 from typing import Literal
 
 from paceline.costs import learning as costs
-from paceline.costs.units import Count, Number, Seconds, Share
+from paceline.costs.units import ONE, Count, Number, Seconds, Share
 from paceline.plan.calc.registry import Line, entry
-
-ONE = Count(1)
 
 
 @entry(source="counting", leaves_out="the effect on convergence: see `noise-scale`")

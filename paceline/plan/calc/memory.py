@@ -6,11 +6,9 @@ from typing import Literal
 from paceline.costs import activations, memory, recompute
 from paceline.costs.activations import Recompute
 from paceline.costs.memory import Precision
-from paceline.costs.units import Bytes, Count, Flops, Number, Share
+from paceline.costs.units import ONE, Bytes, Count, Flops, Number, Share
 from paceline.errors import JobError
 from paceline.plan.calc.registry import Line, entry
-
-ONE = Count(1)
 
 
 @entry(source="counting", leaves_out="gradients, optimizer states, activations")

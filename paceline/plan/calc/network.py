@@ -7,13 +7,11 @@ from typing import Literal
 from paceline.costs import codecs, collectives, gossip, local_steps, transfer
 from paceline.costs.codecs import Codec
 from paceline.costs.collectives import Operation
-from paceline.costs.units import BitsPerSecond, Bytes, BytesPerSecond, Count, Number, Seconds, Share
+from paceline.costs.units import NO_TIME, ONE, BitsPerSecond, Bytes, BytesPerSecond, Count, Number, Seconds, Share
 from paceline.errors import JobError
 from paceline.links.collectives import LinkCost, gossip_graphs, pick
 from paceline.plan.calc.registry import Line, entry
 
-NO_TIME = Seconds(0)
-ONE = Count(1)
 MAX_GOSSIP_RANKS = 1000
 """Keeps the spectral gap computation under a second."""
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from paceline.costs import learning
 from paceline.costs import pipeline as costs
 from paceline.costs.pipeline import Schedule
-from paceline.costs.units import Count, Ratio, Seconds, Share
+from paceline.costs.units import ONE, Count, Ratio, Seconds, Share
 from paceline.plan.calc.registry import Line, entry
 
 
@@ -43,7 +43,7 @@ def pipeline_bubble(
     stages: Count,
     micro_batches: Count,
     schedule: Schedule = "1f1b",
-    chunks: Count = Count(1),  # noqa: B008
+    chunks: Count = ONE,
     forward: Seconds = Seconds(1),  # noqa: B008
     backward: Seconds = Seconds(2),  # noqa: B008
 ) -> Iterator[Line]:

@@ -4,11 +4,8 @@ from collections.abc import Iterator
 
 from paceline.costs import money, reliability, stragglers
 from paceline.costs.stragglers import Law
-from paceline.costs.units import Count, Money, Number, Ratio, Seconds, Share, Watts
+from paceline.costs.units import NO_TIME, ONE, Count, Money, Number, Ratio, Seconds, Share, Watts
 from paceline.plan.calc.registry import Line, entry
-
-NO_TIME = Seconds(0)
-ONE = Count(1)
 
 
 @entry(
