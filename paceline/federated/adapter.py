@@ -17,6 +17,7 @@ from paceline.model.serialization.tensor_file import write_tensors
 from paceline.utils.atomic_files import atomic_write
 from paceline.utils.libraries import PEFT
 from paceline.utils.log import notice
+from paceline.utils.phrases import first_few
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 
@@ -184,4 +185,4 @@ def _parse(config: str) -> tuple[str, Layout]:
 
 def _some(names: list[str]) -> str:
     """List a few names that a site has chosen."""
-    return ", ".join(f"{name!r:.120}" for name in names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
+    return first_few([f"{name!r:.120}" for name in names], 3)

@@ -14,6 +14,7 @@ from paceline.model.sparse.embedding import Embedding
 from paceline.model.tensor_bytes import dtype_name
 from paceline.model.tensor_hashes import digest_of
 from paceline.utils.log import notice
+from paceline.utils.phrases import first_few
 from paceline.utils.torch_private import (
     non_persistent_buffers,
     own_buffers,
@@ -119,7 +120,7 @@ class ModelTensors:
             layers = {name: mean for name, each, mean in means if mean is not None and _has_type(each, pattern)}
             shared = [prefix.rstrip(".") for prefix, mean in layers.items() if id(mean) not in local]
             if 0 < len(shared) < len(layers):
-                names = ", ".join(shared[:8]) + (f" and {len(shared) - 8} more" if shared[8:] else "")
+                names = first_few(shared, 8)
                 notice(
                     f"local_layers keeps some {kind} layers at the site, but the running statistics of {names} are "
                     f'sent to the server and averaged. Add "{pattern}" to local_layers to keep them all'

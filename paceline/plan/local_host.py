@@ -24,6 +24,7 @@ from paceline.policies import Quorum
 from paceline.simulate.prediction.cpu_costs import estimate_compute_time, find_model
 from paceline.simulate.prediction.step_time import predict
 from paceline.store.events.prediction_error import StepProfile
+from paceline.utils.phrases import plural
 
 BATCH = 1
 """The assumed batch size if no input tensor has a batch dimension."""
@@ -44,13 +45,9 @@ class LocalPlan:
 
     def __str__(self) -> str:
         job, servers = self.job, self.job.servers
-        placed = servers.placement if servers.placement == "colocated" else _count(job.shards, "server")
+        placed = servers.placement if servers.placement == "colocated" else plural(job.shards, "server")
         placed = "all-reduce" if job.exchange.complete == "summed" else placed
-        return f"{jobs.label(job.when)}, {_count(job.workers, 'worker')}, {placed}, overlap {job.overlap}"
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" + ("" if number == 1 else "s")
+        return f"{jobs.label(job.when)}, {plural(job.workers, 'worker')}, {placed}, overlap {job.overlap}"
 
 
 def local_plans(target: str, profile: Profile, workers: int, optimizer: str = "AdamW") -> list[LocalPlan]:

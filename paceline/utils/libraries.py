@@ -16,6 +16,7 @@ from types import CodeType
 
 from paceline.errors import VersionError
 from paceline.utils.log import notice
+from paceline.utils.phrases import first_few
 
 Names = Mapping[str, str]
 """Maps "module", "module:Class" or "module:function" to the names that it defines, separated by spaces."""
@@ -69,7 +70,7 @@ class Library:
 
     def require(self, names: Names) -> None:
         """Raise VersionError if one of `names` is missing."""
-        missing = _first_few(missing_in(names))
+        missing = first_few(missing_in(names), 3)
         if missing:
             raise VersionError(f"{self.name} {self.version} lacks {missing}, which paceline needs", self.fix)
 
@@ -82,7 +83,7 @@ class Library:
         self.require(self.required)
         wanted = {**self.optional, **(self.recent if self.release >= self.newest else {})}
         loaded = {owner: names for owner, names in wanted.items() if owner.partition(":")[0] in sys.modules}
-        missing = _first_few([*missing_in(loaded), *also_missing])
+        missing = first_few([*missing_in(loaded), *also_missing], 3)
         if missing:
             _notice_once(f"{self.name} {self.version} lacks {missing}, so some scripts may fail; {self.fix}")
         elif not self.is_tested:
@@ -120,11 +121,6 @@ def missing_in(names: Names) -> list[str]:
         absent = (name for name in members.split() if not hasattr(found, name) and name not in nested)
         missing += [f"{owner.rpartition(':')[2]}.{name}" for name in absent]
     return missing
-
-
-def _first_few(names: Sequence[str]) -> str:
-    listed = ", ".join(names[:3])
-    return f"{listed} and {len(names) - 3} more" if len(names) > 3 else listed
 
 
 def _resolve(owner: str) -> object:

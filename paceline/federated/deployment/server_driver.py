@@ -27,6 +27,7 @@ from paceline.federated.server import Server
 from paceline.federated.server.rounds import MAX_NOTICES
 from paceline.links.transport import EventLoop, Link
 from paceline.utils.log import notice
+from paceline.utils.phrases import first_few
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,6 @@ NEW_KEY = "ask the server's operator for a new key file"
 
 
 FIRST_REPORT_S, MAX_REPORT_GAP_S = 30.0, 600.0
-MAX_NAMES = 10
 
 
 @dataclass
@@ -302,13 +302,9 @@ class WaitMonitor:
     def _describe(self, waited_s: float) -> str:
         server, waited = self._server, Seconds(round(waited_s))
         if current := server.open_round:
-            return f"round {current.number} ({current.phase}) has waited {waited} for {_names(list(current.pending))}"
+            return f"round {current.number} ({current.phase}) has waited {waited} for {first_few(current.pending, 10)}"
         offline = sorted(server.state.clients.keys() - server.state.revoked - server.connected)
-        missing = f"offline: {_names(offline)}" if offline else "no other site has a key"
+        missing = f"offline: {first_few(offline, 10)}" if offline else "no other site has a key"
         needed, online = server.settings.threshold(0), len(server.connected)
         cause = f"; min_clients or secure_threshold demands {needed}" if online < needed > 1 else ""
         return f"the server has waited {waited} for more sites ({online} online; {missing}{cause})"
-
-
-def _names(names: list[str]) -> str:
-    return ", ".join(names[:MAX_NAMES]) + (f" and {len(names) - MAX_NAMES:,} more" if names[MAX_NAMES:] else "")

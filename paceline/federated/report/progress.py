@@ -8,6 +8,7 @@ from typing import Any
 
 from paceline.federated.report import text
 from paceline.federated.settings import Settings
+from paceline.utils.phrases import first_few
 
 LINES, INTERVAL_S = 20, 2.0
 """A fast run prints about `LINES` rounds. A slower one prints a round whenever `INTERVAL_S` have passed."""
@@ -73,7 +74,7 @@ class Progress:
             parts.append(f"attempt {event['attempt'] + 1}")
         parts.append(f"{event['updates']}/{event['sampled']} updates")
         if offline:
-            parts.append(f"offline: {text.names(offline)}")
+            parts.append(f"offline: {first_few(offline)}")
         if event["status"] != "applied":
             parts.append(f"model unchanged ({event.get('reason') or event['status']})")
         parts += _metrics(event["metrics"], "train ")

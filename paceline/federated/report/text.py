@@ -10,6 +10,7 @@ from paceline.costs.units import Bytes, Seconds
 from paceline.federated.boundary import BudgetError, is_out_of_budget
 from paceline.federated.settings import Settings
 from paceline.federated.statistics.result import OTHER_ROWS
+from paceline.utils.phrases import first_few, plural
 
 EPSILONS = {"epsilon": "client-level ε", "example_epsilon": "example-level ε"}
 MAX_NAMES = 4
@@ -41,7 +42,7 @@ def headline(summary: Summary) -> str:
         return f"evaluation only, {who}: {summary['status']}"
     applied = "{applied_rounds:,} of {requested_rounds:,} requested rounds applied".format_map(summary)
     failing = summary["failing_sites"]
-    but = f", but {_count(failing, 'site')} failed in most rounds" if failing else ""
+    but = f", but {plural(failing, 'site')} failed in most rounds" if failing else ""
     return f"{summary['algorithm']}, {who}, {summary['rounds']:,} rounds: {summary['status']} ({applied}){but}"
 
 
@@ -56,31 +57,21 @@ def withdrawal(event: dict[str, Any]) -> str:
 
 def check(event: dict[str, Any]) -> str:
     when = f" before round {event['round']:,}" if event["round"] else ""
-    sites = names(dict.fromkeys(row[1] for row in event["differences"]))
+    sites = first_few(dict.fromkeys(row[1] for row in event["differences"]))
     result = "passed" if event["passed"] else "failed" + (sites and f" at {sites}")
     if event["differences"] and all(is_out_of_budget(row[2]) for row in event["differences"]):
         result = f"found too little privacy budget at {sites}"
-    return f"{result}{when}, with {_count(len(event['clients']), 'site')} asked"
+    return f"{result}{when}, with {plural(len(event['clients']), 'site')} asked"
 
 
 def pooled(name: str, event: dict[str, Any]) -> str:
     withheld = f", of which {event['withheld']:,} withheld values below their min_count" if event["withheld"] else ""
     how = ", masked" if event["masked"] else ", in the run of initial_weights" if event.get("inherited") else ""
-    return f"{name} from {_count(event['clients'], 'site')}{withheld}{how}; exact, and not covered by ε"
+    return f"{name} from {plural(event['clients'], 'site')}{withheld}{how}; exact, and not covered by ε"
 
 
 def best(chosen: dict[str, Any]) -> str:
     return "after round {round}, with {metric} {value:.4g}".format_map(chosen)
-
-
-def names(items: Collection[str]) -> str:
-    """List the first few items.
-
-    >>> names("abcdef")
-    'a, b, c, d and 2 more'
-    """
-    more = f" and {len(items) - MAX_NAMES:,} more" if len(items) > MAX_NAMES else ""
-    return ", ".join([*items][:MAX_NAMES]) + more
 
 
 def confusion_matrices(summary: Summary) -> dict[str, list[list[int]]]:
@@ -134,7 +125,7 @@ def _metric_rows(summary: Summary) -> Rows:
 def _coverage(coverage: dict[str, Any]) -> str:
     share, sites = coverage["share"], "from {sites:,} of {of:,} sites".format_map(coverage)
     amount = "an unknown share" if share is None else _percent(share)
-    missing = names([f"{name} ({reason})" for name, reason in coverage["missing"].items()])
+    missing = first_few([f"{name} ({reason})" for name, reason in coverage["missing"].items()])
     is_sample = len(coverage["missing"]) > MAX_SITES
     return f"{sites}, {amount} of the {coverage['basis']}" + (
         f", without {missing}" if missing and not is_sample else ""
@@ -168,7 +159,7 @@ def _setup_rows(summary: Summary, settings: Settings) -> Rows:
                     yield "difference", f"{what} at {site}: {has}" + (f"; others have {others}" if others else "")
     yield from (("statistics", pooled(name, event)) for name, event in summary["statistics"].items())
     if changed := sorted({site for each in checks for site in each["changed"]}):
-        yield "changed data", f"{names(changed)}: {OTHER_ROWS}"
+        yield "changed data", f"{first_few(changed)}: {OTHER_ROWS}"
     if site := summary["initial_site"]:
         given = f"{settings.initial_weights}, with the shapes of site {site}"
         yield "initial model", given if settings.initial_weights else f"from site {site}"
@@ -185,7 +176,7 @@ def _run_rows(summary: Summary) -> Rows:
     yield "virtual time" if summary["simulated"] else "time", str(Seconds(summary["seconds"]))
     yield "busy seconds", _spread(summary["busy_s"].values())
     failures = dict(summary["failures"])
-    yield "budget spent", names(failures.pop(f"dropout ({BudgetError.__name__})", ()))
+    yield "budget spent", first_few(failures.pop(f"dropout ({BudgetError.__name__})", ()))
     yield from _counted("failures", failures)
     for site, reason in list(summary["refused_tasks"].items())[:MAX_NAMES]:
         yield "refused task", f"{site}: {reason}"
@@ -194,7 +185,7 @@ def _run_rows(summary: Summary) -> Rows:
 
 def _counted(label: str, by_reason: dict[str, dict[str, int]]) -> Rows:
     for reason, sites in list(by_reason.items())[:MAX_SITES]:
-        yield label, f"{sum(sites.values()):,} × {reason}: {names(sites)}"
+        yield label, f"{sum(sites.values()):,} × {reason}: {first_few(sites)}"
     if len(by_reason) > MAX_SITES:
         yield label, f"{len(by_reason) - MAX_SITES:,} more kinds are in summary() and --json"
 
@@ -242,10 +233,6 @@ def _direction(metric: str, settings: Settings) -> int:
 def _table(rows: Sequence[Sequence[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in rows]
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
 
 
 def _spread(values: Collection[float]) -> str:

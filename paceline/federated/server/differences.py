@@ -9,6 +9,7 @@ import msgspec
 from paceline.federated.adapter import LAYOUT
 from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Description, Query
+from paceline.utils.phrases import first_few
 
 MAX_PER_SITE, MAX_ROWS, MAX_NAMES, MAX_CELL = 5, 30, 3, 300
 
@@ -74,7 +75,7 @@ def printable(text: str) -> str:
 
 
 def listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:MAX_NAMES]) + (f" and {len(names) - MAX_NAMES:,} more" if names[MAX_NAMES:] else "")
+    return first_few(names, MAX_NAMES)
 
 
 def _outliers[Value](values: Mapping[str, Value]) -> Iterator[tuple[str, Value, Value]]:

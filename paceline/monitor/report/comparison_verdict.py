@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from paceline.monitor.report.comparison import Baseline, Comparison, Row
 from paceline.monitor.report.summary_tables import in_bytes, in_seconds, times
+from paceline.utils.phrases import plural, with_and
 
 TIE = 0.05
 """Two figures that differ by less than this share are called equal."""
@@ -77,10 +78,10 @@ def _ranking(comparison: Comparison) -> str:
     timed = sorted((row for row in rows if row.to_target_s is not None), key=_to_target_s)
     clauses = [_result(comparison.target, rows, timed)]
     if timed and (never := [row.label for row in rows if row.to_target_s is None]):
-        clauses.append(f"{_and(never)} did not reach it")
+        clauses.append(f"{with_and(never)} did not reach it")
     clauses += [f"{r.label} logged a NaN or infinite loss {times(r.not_finite)}" for r in rows if r.not_finite]
     if failed := [row.label for row in comparison.rows if row.status != "ok"]:
-        clauses.append(f"{_and(failed)} failed")
+        clauses.append(f"{with_and(failed)} failed")
     clauses += [f"{len(r.ended)} of {len(r.folders)} runs of {r.label} failed" for r in rows if r.ended]
     return "; ".join(clauses) + "."
 
@@ -107,7 +108,7 @@ def _result(target: float | None, rows: list[Row], timed: list[Row]) -> str:
     what, best, last = f"a loss of {target:.3g}", timed[0], timed[-1]
     best_s, last_s = _to_target_s(best), _to_target_s(last)
     first = [row for row in timed if ties(row, best, "to_target_s")]
-    names = _and([row.label for row in first])
+    names = with_and([row.label for row in first])
     seeds = min(len(row.folders) for row in first)
     if len(timed) == 1:
         alone, paid = (" alone", _costs(best, rows)) if len(rows) > 1 else ("", "")
@@ -131,18 +132,14 @@ def _costs(row: Row, rows: list[Row]) -> str:
     if row.max_staleness:
         paid.append(f"gradients that were {row.mean_staleness:.1f} updates old on average")
     if row.discarded:
-        paid.append(f"{row.discarded} discarded gradient{'s' if row.discarded > 1 else ''}")
+        paid.append(plural(row.discarded, "discarded gradient"))
     lowest = min(rows, key=lambda other: math.inf if other.loss is None else other.loss)
     if row.loss is not None and lowest.loss is not None and not ties(row, lowest, "loss"):
         paid.append(f"a final loss of {row.loss:.3g}, where {lowest.label} reached {lowest.loss:.3g}")
     least = min(rows, key=lambda other: math.inf if other.sent_bytes is None else other.sent_bytes)
     if row.sent_bytes and least.sent_bytes and not ties(row, least, "sent_bytes"):
         paid.append(f"{in_bytes(row.sent_bytes)} sent, where {least.label} sent {in_bytes(least.sent_bytes)}")
-    return f", at the cost of {_and(paid)}" if paid else ", with no stale or discarded gradients"
-
-
-def _and(names: list[str]) -> str:
-    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
+    return f", at the cost of {with_and(paid)}" if paid else ", with no stale or discarded gradients"
 
 
 def _to_target_s(row: Row) -> float:

@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from statistics import fmean, median
 
-from paceline.monitor.watch.formatting import duration, size
+from paceline.monitor.report.summary_tables import in_bytes
+from paceline.monitor.watch.formatting import duration
 from paceline.monitor.watch.snapshot import Finding, PipelineState, ServerState
 from paceline.store.events.event_types import ClientUpdate, Job, Step
 
@@ -105,7 +106,7 @@ def _exchange(workers: list[Profile], servers: Sequence[ServerState], job: Job) 
         evidence = f"{waits}, and server {server} is busy {busy:.0%} of the time."
         return Finding("server", f"Server {server} is overloaded", evidence, advice or "Try a larger batch_size.")
     evidence = f"{waits}: {duration(least.exchange_s)} a step"
-    evidence += f" for {size(least.nbytes)}." if has_servers else "."
+    evidence += f" for {in_bytes(least.nbytes)}." if has_servers else "."
     evidence += "" if server is None else f" The busiest server is idle {1 - busy:.0%} of the time."
     name = "auto" if job.via.startswith("allreduce") else "int8"
     codec = f', or codec="{name}" to send less' if job.codec == "none" else ""

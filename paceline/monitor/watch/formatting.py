@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable
 
+from paceline.monitor.report.summary_tables import in_bytes
 from paceline.monitor.watch.snapshot import FIGURES, MemoryState, PipelineState, RankState, Snapshot
 
 ABOUT_WORKERS = ("worker", "staleness", "sent", "received", "sent_bytes", "received_bytes")
@@ -24,13 +25,6 @@ def duration(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms"
 
 
-def size(nbytes: float) -> str:
-    for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if nbytes >= scale:
-            return f"{nbytes / scale:.1f} {unit}"
-    return f"{nbytes:.0f} B"
-
-
 def process_name(run: Snapshot, name: str) -> str:
     """Return the name to show for a process. `Snapshot.memory` and Prometheus keep the given one.
 
@@ -50,9 +44,9 @@ def headline(run: Snapshot) -> dict[str, str]:
     """Return the run's figures as text, by label."""
     formats: dict[str, Callable[[float], str]] = {
         "training_seconds": duration,
-        "sent_bytes": size,
-        "received_bytes": size,
-        "machine_bytes": size,
+        "sent_bytes": in_bytes,
+        "received_bytes": in_bytes,
+        "machine_bytes": in_bytes,
     }
     labels = shown_columns(run, FIGURES)
     return {label: formats.get(key, number)(run.figures[key]) for key, label in labels.items() if key in run.figures}
@@ -69,14 +63,19 @@ def tables(run: Snapshot) -> dict[str, list[dict[str, str]]]:
             "loss": number(w.loss),
             "step time": duration(w.step_s),
             "staleness": f"{w.staleness:.1f}",
-            "sent": size(w.bytes_out),
-            "received": size(w.bytes_in),
+            "sent": in_bytes(w.bytes_out),
+            "received": in_bytes(w.bytes_in),
             **({"pipeline bubble": percent(w.bubble)} if has_pipeline else {}),
         }
         for w in run.workers
     ]
     servers = [
-        {"server": str(s.server), "busy": percent(s.busy), "sent": size(s.bytes_out), "received": size(s.bytes_in)}
+        {
+            "server": str(s.server),
+            "busy": percent(s.busy),
+            "sent": in_bytes(s.bytes_out),
+            "received": in_bytes(s.bytes_in),
+        }
         for s in run.servers
     ]
     found = {"Workers": workers, "Servers": servers}
@@ -92,8 +91,8 @@ def _rank_row(state: RankState, is_over: bool) -> dict[str, str]:
         "rank": str(state.rank),
         "host": state.host,
         "calls": number(state.calls),
-        "sent": size(state.bytes_out),
-        "received": size(state.bytes_in),
+        "sent": in_bytes(state.bytes_out),
+        "received": in_bytes(state.bytes_in),
         "waiting": percent(state.waiting),
         "most for": "-" if state.waits_most_for is None else f"rank {state.waits_most_for}",
     }
@@ -108,19 +107,21 @@ def ranks_summary(run: Snapshot) -> str:
     lines = [f"The program has finished ({run.settings})."]
     if run.ranks:
         seconds = duration(run.figures["training_seconds"])
-        lines[0] += f" Its ranks sent each other {size(run.figures['sent_bytes'])} in {seconds}."
+        lines[0] += f" Its ranks sent each other {in_bytes(run.figures['sent_bytes'])} in {seconds}."
     lines += [f"{each.title}. {each.evidence} {each.advice}" for each in run.findings]
     return "\n".join(lines)
 
 
 def _memory_row(run: Snapshot, state: MemoryState) -> dict[str, str]:
     has_devices = any(each.devices for each in run.memory)
-    devices = ", ".join(f"{each.name} {size(each.used_bytes)} of {size(each.total_bytes)}" for each in state.devices)
+    devices = ", ".join(
+        f"{each.name} {in_bytes(each.used_bytes)} of {in_bytes(each.total_bytes)}" for each in state.devices
+    )
     return {
         "process": process_name(run, state.process),
         "host": state.host,
-        "resident": size(state.resident_bytes),
-        "available": f"{size(state.available_bytes)} of {size(state.total_bytes)}",
+        "resident": in_bytes(state.resident_bytes),
+        "available": f"{in_bytes(state.available_bytes)} of {in_bytes(state.total_bytes)}",
         **({"device": devices or "-"} if has_devices else {}),
     }
 

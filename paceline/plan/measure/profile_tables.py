@@ -3,26 +3,12 @@
 from rich.console import Console
 
 from paceline.costs.hardware import Profile, Spread, Work
+from paceline.costs.units import BitsPerSecond, BytesPerSecond, FlopsPerSecond, Quantity, Seconds
 from paceline.monitor.report.summary_tables import in_bytes, show_table, table
 from paceline.store.events.cpu_steal import STEAL_THRESHOLD, describe_steal
 
-SMALL = ("", "m", "µ", "n")
 BUSY = 0.25
 """A load per core above this makes the measurements too low."""
-LARGE = ("", "k", "M", "G", "T", "P", "E")
-
-
-def in_units(value: float, unit: str) -> str:
-    """A figure with a decimal prefix.
-
-    >>> in_units(1.234e10, "bit/s"), in_units(0.0000215, "s"), in_units(0.0, "s"), in_units(999.7, "B/s")
-    ('12.3 Gbit/s', '21.5 µs', '0 s', '1 kB/s')
-    """
-    step, prefixes = (1000.0, SMALL) if 0 < value < 0.9995 else (0.001, LARGE)
-    i = 0
-    while (value < 0.9995 if step > 1 else value >= 999.5) and i < len(prefixes) - 1:
-        value, i = value * step, i + 1
-    return f"{float(f'{value:.3g}'):g} {prefixes[i]}{unit}"
 
 
 def show(profile: Profile, console: Console) -> None:
@@ -35,25 +21,25 @@ def show(profile: Profile, console: Console) -> None:
     rows.title = None
     rows.columns[1].justify = "left"
 
-    def add(what: str, figure: str, key: str, value: float, unit: str, spread: Spread) -> None:
-        ends = [in_units(end, unit) for end in spread.get(key, ())] or ["-", "-"]
-        rows.add_row(what, figure, in_units(value, unit), *ends)
+    def add(what: str, figure: str, key: str, value: float, unit: type[Quantity], spread: Spread) -> None:
+        ends = [str(unit(end)) for end in spread.get(key, ())] or ["-", "-"]
+        rows.add_row(what, figure, str(unit(value)), *ends)
 
     def add_work(what: str, part: str, work: Work) -> None:
-        add(what, f"{part}, per step", "", work.step_s, "s", {})
-        add(what, f"{part}, per MB", "", 1e6 * work.byte_s, "s", {})
+        add(what, f"{part}, per step", "", work.step_s, Seconds, {})
+        add(what, f"{part}, per MB", "", 1e6 * work.byte_s, Seconds, {})
 
     def add_part(what: str, figure: str, value: float) -> None:
         rows.add_row(what, figure, f"{value:.3g} ×", "-", "-")
 
     for device in profile.devices:
-        add(device.name, "copy, one thread", "copy_bytes_per_s", device.copy_bytes_per_s, "B/s", device.spread)
+        add(device.name, "copy, one thread", "copy_bytes_per_s", device.copy_bytes_per_s, BytesPerSecond, device.spread)
         for dtype, flops in device.matmul_flops.items():
-            add(device.name, f"{dtype} matmuls", f"matmul_flops.{dtype}", flops, "flop/s", device.spread)
+            add(device.name, f"{dtype} matmuls", f"matmul_flops.{dtype}", flops, FlopsPerSecond, device.spread)
     for link in profile.links:
-        add(link.name, "latency, one way", "latency_s", link.latency_s, "s", link.spread)
+        add(link.name, "latency, one way", "latency_s", link.latency_s, Seconds, link.spread)
         for payload, rate in link.curve:
-            add(link.name, f"{in_bytes(payload)} payloads", f"curve.{payload}", rate, "bit/s", link.spread)
+            add(link.name, f"{in_bytes(payload)} payloads", f"curve.{payload}", rate, BitsPerSecond, link.spread)
     for exchange in profile.exchanges:
         for part in ("push", "stage", "send", "take"):
             add_work(f"exchange, {exchange.name}", part, getattr(exchange, part))
@@ -64,7 +50,7 @@ def show(profile: Profile, console: Console) -> None:
         add_part("server", "speed, all cores busy", profile.serving.together)
     for model in profile.models:
         for part in ("forward", "backward", "optimizer"):
-            add(model.name, part, f"{part}_s", getattr(model, f"{part}_s"), "s", model.spread)
+            add(model.name, part, f"{part}_s", getattr(model, f"{part}_s"), Seconds, model.spread)
         if model.together is not None:
             add_part(model.name, "speed, all cores busy", model.together)
         if model.in_run is not None:
@@ -72,7 +58,7 @@ def show(profile: Profile, console: Console) -> None:
             add_part(model.name, "exchange slowdown in a run", model.in_run.exchange)
             for role in ("worker", "server"):
                 aside_s = getattr(model.in_run, f"{role}_s")
-                add(model.name, f"{role}'s background CPU time per step", "", aside_s, "s", {})
+                add(model.name, f"{role}'s background CPU time per step", "", aside_s, Seconds, {})
         if model.crowded is not None:
             add_part(model.name, "extra slowdown with three processes per core", model.crowded)
     show_table(rows, console)
@@ -85,5 +71,5 @@ def show(profile: Profile, console: Console) -> None:
     for model in profile.models:
         size = f"{model.parameters} parameters ({in_bytes(model.parameters_bytes)})"
         threads = f"{model.threads} thread{'s' * (model.threads > 1)}"
-        text = f"{model.name}: {size}, a step takes {in_units(model.step_s, 's')} with {threads}"
+        text = f"{model.name}: {size}, a step takes {Seconds(model.step_s)} with {threads}"
         console.print(text, soft_wrap=True)

@@ -6,6 +6,7 @@ from paceline.errors import ACCEPT_FIX, DataError, ScriptError
 from paceline.protocol import messages as m
 from paceline.protocol.agreement import data_samples
 from paceline.protocol.agreement.mismatch import Difference
+from paceline.utils.phrases import first_few
 
 MAX_NAMED = 5
 
@@ -39,7 +40,7 @@ def differences(ours: m.Setup, theirs: m.Setup, ranks: tuple[int, int], role: st
     for subject, places, fix in _code_differences(ours, theirs):
         # Machines compare the outcome of a pass, which shows whether the libraries' versions matter.
         if places and not (role == "machine" and subject == OTHER_VERSIONS):
-            what = f"{second}'s {subject} from {first}'s: {_listed(places)}"
+            what = f"{second}'s {subject} from {first}'s: {first_few(places, MAX_NAMED)}"
             found.append(Difference(ScriptError(what, fix), ranks, is_fatal=role == "machine"))
     return found
 
@@ -49,13 +50,8 @@ def check_resumed_code(setup: m.Setup, resumed: Mapping[str, str]) -> None:
     if setup.accepts_changes:
         return
     if edited := [file for file, digest in dict(setup.files.values()).items() if resumed.get(file, digest) != digest]:
-        what = f"{_listed(edited)} changed since the checkpoint was saved"
+        what = f"{first_few(edited, MAX_NAMED)} changed since the checkpoint was saved"
         raise ScriptError(what, f"restore the earlier text. {ACCEPT_FIX}")
-
-
-def _listed(places: list[str]) -> str:
-    more = f" and {len(places) - MAX_NAMED} more" if len(places) > MAX_NAMED else ""
-    return ", ".join(places[:MAX_NAMED]) + more
 
 
 def _data_difference(ours: m.DataSample | None, theirs: m.DataSample | None) -> tuple[str, bool] | None:

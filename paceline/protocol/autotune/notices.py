@@ -1,11 +1,12 @@
 """The sentences in which `preset = "auto"` reports its choices, and what they mean for the result."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.protocol import messages as m
 from paceline.protocol.autotune.exchange_costs import ExchangeCosts
 from paceline.protocol.autotune.timings import Window
+from paceline.utils.phrases import with_and
 
 MACHINES = "`--machines N` uses only the machines that help."
 CANNOT_SWITCH = (
@@ -28,7 +29,7 @@ def choice(plan: m.SyncPlan) -> str:
     if plan.every == 1:
         return "averaging the weights after every step, without compression. Each worker keeps its own optimizer state"
     codec = "no" if plan.codec == "none" else plan.codec
-    steps = _listed(plan.intervals[rank] for rank in sorted(plan.intervals)) if plan.intervals else plan.every
+    steps = with_and(plan.intervals[rank] for rank in sorted(plan.intervals)) if plan.intervals else plan.every
     text = f"local steps, with an exchange every {steps} steps that overlaps compute, and {codec} compression"
     text += ". Faster workers take more steps and more of the data" if plan.intervals else ""
     return f"{text}. The result differs from one process's, and may need more examples"
@@ -44,7 +45,7 @@ def evidence(costs: ExchangeCosts, step_s: float, codec: str, exchange_s: float)
 
 
 def division(window: Window, shares: Mapping[int, int]) -> str:
-    sizes = _listed(shares[rank] for rank in sorted(shares))
+    sizes = with_and(shares[rank] for rank in sorted(shares))
     return (
         f"batches of {sizes} examples, in proportion to speed. {_speeds(window)} The global batch stays "
         f"{sum(shares.values())} and is averaged by examples, so only what depends on a worker's own batch changes, "
@@ -64,9 +65,4 @@ def _speeds(window: Window) -> str:
     """Name the fastest and the slowest worker."""
     ranks = sorted(window.paces, key=lambda rank: window.paces[rank].compute_s)
     times = (f"{Seconds(window.paces[rank].compute_s)} on worker {rank}" for rank in (ranks[0], ranks[-1]))
-    return f"Computing a step takes {_listed(times)}."
-
-
-def _listed(items: Iterable[object]) -> str:
-    *others, last = map(str, items)
-    return f"{', '.join(others)} and {last}" if others else last
+    return f"Computing a step takes {with_and(times)}."

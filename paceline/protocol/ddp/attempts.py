@@ -12,6 +12,7 @@ from paceline.errors import Interrupted, NoPlace, PacelineError, ServerLost, Sto
 from paceline.protocol.ddp.placement import Placement
 from paceline.protocol.messages.ddp import NodeOrder, NodeState
 from paceline.protocol.status import Status
+from paceline.utils.phrases import plural
 
 LOST_FIX = "start the run again. With --max-restarts, it waits for another machine to join, and restarts the program"
 SCRIPT_FIX = "unless you intend that, copy it again, or use --offer-project and `join --fetch`"
@@ -117,7 +118,7 @@ class Attempts:
             self._lose(node, "was lost, and another machine has joined")
         if self.phase == "running":  # It replaces a node whose ranks have finished, and which nothing needs.
             raise NoPlace("the run is about to end", "see its outcome on the serving machine")
-        self.notices.append(f"{state.name} has joined with {_count(state.ranks)}")
+        self.notices.append(f"{state.name} has joined with {plural(state.ranks, 'rank')}")
         if state.script and self._first.state.script not in ("", state.script):
             self.notices.append(f"the script on {state.name} differs from the first machine's; {SCRIPT_FIX}")
         if state.hash_seed not in (0, seed := self._first.state.hash_seed):
@@ -245,7 +246,3 @@ class Attempts:
             return node.state.name
         numbers = f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"
         return f"{node.state.name} ({numbers})"
-
-
-def _count(ranks: int) -> str:
-    return f"{ranks} rank{'s' * (ranks != 1)}"

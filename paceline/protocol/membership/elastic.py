@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from paceline.protocol.membership.machines import RETURN_S, Dissolve, MachinePool, PoolMember, in_device_order
 from paceline.protocol.status import Status
+from paceline.utils.phrases import plural
 
 GATHER_S = 10.0
 """The first group forms once no further machine has arrived for this long."""
@@ -45,7 +46,7 @@ class Handover(Struct):
 
 
 def count_of(machines: int) -> str:
-    return f"{machines} machine{'s' * (machines != 1)}"
+    return plural(machines, "machine")
 
 
 def names_of(machines: Sequence[PoolMember]) -> str:
