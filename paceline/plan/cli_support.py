@@ -1,12 +1,13 @@
 """Option parsing and output helpers shared by the planning commands."""
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 from cyclopts import Parameter, Token
 from rich.console import Console
+from rich.table import Table
 
 from paceline.costs.units import Count, Number, Quantity, UnitError, choice
 from paceline.errors import JobError
@@ -34,6 +35,14 @@ def option(text: str, unit: type[Quantity] = Number, name: str | None = None) ->
 def plain_console(width: int = 140) -> Console:
     """Return a console that prints text literally. `width` applies when the output is not a terminal."""
     return Console(markup=False, emoji=False, highlight=False, width=None if Console().is_terminal else width)
+
+
+def plain_table(*headings: str, left: Collection[str]) -> Table:
+    """Return an empty table without borders. The columns that are not named in `left` are aligned to the right."""
+    table = Table(box=None, pad_edge=False)
+    for heading in headings:
+        table.add_column(heading, justify="left" if heading in left else "right")
+    return table
 
 
 def write_text(path: Path, text: str) -> None:

@@ -169,22 +169,19 @@ def sort_with_ties[T](
     return ordered
 
 
-def _merged(
-    results: list[SearchResult], score: Callable[[Plan], float], tie: float = 0.0, keep: int = 20
-) -> SearchResult:
+def _merged(results: list[SearchResult], score: Callable[[Plan], float], tie: float = 0.0) -> SearchResult:
     """Merge search results, breaking ties by step time."""
     whole = SearchResult()
     for found in results:
         whole.plans += found.plans
         whole.looked_at += found.looked_at
-        for kind, (count, first, example) in found.dropped.items():
-            before = whole.dropped.get(kind, (0, first, example))
-            whole.dropped[kind] = (before[0] + count, before[1], before[2])
+        for count, reason, example in found.dropped.values():
+            whole.drop(reason, example, count)
         if found.too_large and (whole.too_large is None or score(found.too_large) < score(whole.too_large)):
             whole.too_large = found.too_large
         if found.smallest and (whole.smallest is None or found.smallest.memory.total < whole.smallest.memory.total):
             whole.smallest = found.smallest
-    whole.plans = sort_with_ties(whole.plans, score, tie, by_seconds)[:keep]
+    whole.plans = sort_with_ties(whole.plans, score, tie, by_seconds)[: whole.keep]
     return whole
 
 

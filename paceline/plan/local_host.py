@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 import tomlkit
 from rich.console import Console
-from rich.table import Table
 
 from paceline import job as jobs
 from paceline.costs.hardware import Profile
@@ -16,7 +15,7 @@ from paceline.costs.units import Bytes, Seconds
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.model.spec import ModelSpec, OptimizerSpec, TensorSpec
-from paceline.plan.cli_support import write_text
+from paceline.plan.cli_support import plain_table, write_text
 from paceline.plan.estimate.error_band import about, rounded
 from paceline.plan.goals import sort_with_ties
 from paceline.plan.report.job_file import changed_settings
@@ -119,9 +118,7 @@ def show(
     if as_json:
         print(json.dumps([_row(plan) for plan in plans], indent=2))
     else:
-        table = Table(box=None, pad_edge=False)
-        for name in ("", "job", "examples/s", "step", "memory"):
-            table.add_column(name, justify="left" if name in ("", "job") else "right")
+        table = plain_table("", "job", "examples/s", "step", "memory", left=["", "job"])
         for i, plan in enumerate(plans):
             step = plan.step
             memory = about(Bytes(step.worker_peak_bytes)) if step.worker_peak_bytes else "-"

@@ -1,12 +1,8 @@
 """The simulator's entry point and its result."""
 
-import json
-import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from pathlib import Path
 from typing import Any
 
 from paceline.config import combinations
@@ -17,10 +13,6 @@ from paceline.protocol import messages as m
 from paceline.protocol.actions import EndRun
 from paceline.simulate.driver import Driver
 from paceline.simulate.faults import Event
-
-Action = tuple[Any, ...]
-"""A coordinator decision, for comparing runs: ("update", ((worker, step, weight, staleness), ...)), ("discard", worker,
-step, weight, reason), ("join", worker), ("leave", worker) or ("epoch", epoch, used, skipped)."""
 
 
 @dataclass(frozen=True)
@@ -57,10 +49,6 @@ class Simulation:
         """The number of contributions at each staleness."""
         parts = (part for _, kind, fields in self.log if kind == "update" for part in fields["parts"])
         return dict(sorted(Counter(part[3] for part in parts).items()))
-
-    def actions(self) -> list[Action]:
-        """Return the decisions in order, without times. Consecutive joins or leaves are sorted by rank."""
-        return _decisions((kind, fields) for _, kind, fields in self.log)
 
 
 def simulate(
@@ -117,15 +105,6 @@ def simulate(
     return _result(driver, driver.run())
 
 
-def from_folder(run_folder: str | os.PathLike[str]) -> list[Action]:
-    """Return a real run's decisions in the form of `Simulation.actions()`. Raise JobError if it has no event log."""
-    file = Path(run_folder) / "events" / "server-0.jsonl"
-    if not file.exists():
-        raise JobError(f"{os.fspath(run_folder)!r} is not a run folder", "give runs/NAME, a folder with events in it")
-    rows = [json.loads(line) for line in file.read_text("utf-8").splitlines()]
-    return _decisions((row["kind"], row) for row in rows)
-
-
 def _register(examples: int, batch: int, parameters_bytes: int) -> m.Register:
     optimizer = OptimizerSpec("torch.optim.sgd:SGD", ({},), elementwise=True)
     tensor = TensorSpec("parameters", (parameters_bytes,), "uint8", group=0)
@@ -151,19 +130,3 @@ def _timing(compute_s: float | Sequence[float] | Callable[[int, int], float]) ->
     if isinstance(compute_s, Sequence):
         return lambda worker, step: compute_s[worker]
     return lambda worker, step: compute_s
-
-
-def _decisions(records: Iterable[tuple[str, dict[str, Any]]]) -> list[Action]:
-    actions: list[Action] = []
-    for kind, fields in records:
-        match kind:
-            case "update":
-                actions.append((kind, tuple(tuple(part) for part in fields["parts"])))
-            case "discard":
-                actions.append((kind, *(fields[key] for key in ("worker", "step", "weight", "reason"))))
-            case "epoch":
-                actions.append((kind, *(fields[key] for key in ("epoch", "used", "skipped"))))
-            case "join" | "leave":
-                actions.append((kind, fields["worker"]))
-    rows = [(kind, list(row)) for kind, row in groupby(actions, key=lambda action: action[0])]
-    return [action for kind, row in rows for action in (sorted(row) if kind in ("join", "leave") else row)]

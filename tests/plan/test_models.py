@@ -18,7 +18,7 @@ from paceline import cli
 from paceline.costs.units import Count
 from paceline.errors import JobError
 from paceline.plan import Transformer, describe, transformer
-from paceline.plan.models.from_module import from_module
+from tests.support.traced_modules import from_module
 
 
 def decoder(kind: str, layers: int, hidden: int, heads: int, ffn: int, vocabulary: int, **more: Any) -> dict[str, Any]:

@@ -19,8 +19,8 @@ from paceline.plan.estimate.pipeline_stages import make_stages
 from paceline.plan.estimate.step_time import StepEstimator
 from paceline.plan.estimate.strategy import Strategy, why_invalid
 from paceline.plan.estimate.task import Task
-from paceline.plan.models.from_module import from_module
 from paceline.plan.search import search
+from tests.support.traced_modules import from_module
 
 LLAMA = transformer(Transformer(126, 16384, 128, 8192, 128256, kv_heads=8, ffn=53248, gated=True, tied=False))
 """Llama 3 405B."""

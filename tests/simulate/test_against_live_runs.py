@@ -19,7 +19,8 @@ from paceline.protocol.backends.servers import ServerBackend
 from paceline.protocol.coordinator.coordinator import Coordinator
 from paceline.protocol.membership.leases import Member
 from paceline.run.launcher.threads import launch_threads
-from paceline.simulate import from_folder, simulate
+from paceline.simulate import simulate
+from tests.support.decisions import decisions, from_folder
 from tests.support.models import mse, regression, small_model
 
 WORKERS, EXAMPLES, BATCH, EPOCHS = 3, 54, 4, 2
@@ -103,7 +104,7 @@ def compare(job: Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for seed in range(3):
         rng, turns = random.Random(seed), deque[Turn]()
         monkeypatch.setattr("paceline.simulate.driver.Coordinator", listing(turns))
-        expected = simulate(job, EXAMPLES, BATCH, EPOCHS, lambda *_, rng=rng: rng.expovariate(1.0)).actions()
+        expected = decisions(simulate(job, EXAMPLES, BATCH, EPOCHS, lambda *_, rng=rng: rng.expovariate(1.0)))
         monkeypatch.setattr("paceline.run.server.coordinator_driver.Coordinator", in_turn(turns))
         assert from_folder(launch_threads(train, job, runs=str(tmp_path)).folder) == expected
         assert not turns

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from paceline import job as jobs
 from paceline.errors import JobError, PacelineError, TimedOut
 from paceline.job import Job
-from paceline.simulate import Event, Faults, Join, Kill, Pause, Simulation, from_folder, simulate
+from paceline.simulate import Event, Faults, Join, Kill, Pause, Simulation, simulate
+from tests.support.decisions import decisions, from_folder
 from tests.support.policy_world import POLICIES
 
 POLICY_NAMES = ["bsp", "quorum:2", "ssp:2", "asp"]
@@ -155,7 +156,7 @@ def test_bsp_ssp_0_and_quorum_n_are_one(
         )
         for when in ("bsp", "ssp:0", f"quorum:{workers}")
     ]
-    assert runs[0].actions() == runs[1].actions() == runs[2].actions()
+    assert decisions(runs[0]) == decisions(runs[1]) == decisions(runs[2])
     assert runs[0].seconds == runs[1].seconds == runs[2].seconds
     assert runs[0].examples == epochs * examples
 
@@ -164,20 +165,20 @@ def test_bsp_ssp_0_and_quorum_n_are_one(
 def test_one_worker_is_the_plain_loop(policy: object) -> None:
     run = simulate(jobs.job(workers=1, when=policy), 7, 2, 2, 1.0)
     steps = [("update", ((0, step, float(weight), 0),)) for step, weight in enumerate([2, 2, 2, 1] * 2)]
-    assert run.actions() == [("join", 0), *steps[:4], ("epoch", 0, 7, 0), *steps[4:], ("epoch", 1, 7, 0), ("leave", 0)]
+    assert decisions(run) == [("join", 0), *steps[:4], ("epoch", 0, 7, 0), *steps[4:], ("epoch", 1, 7, 0), ("leave", 0)]
     assert run.seconds == 8.0
 
 
 def test_the_number_of_servers_changes_time_and_nothing_else() -> None:
     runs = [simulate(Job(workers=3, servers=s), 30, 2, 1, uneven(5), 10**6, 1e9, 0.001) for s in (1, 2, 4)]
-    assert runs[0].actions() == runs[1].actions() == runs[2].actions()
+    assert decisions(runs[0]) == decisions(runs[1]) == decisions(runs[2])
     assert runs[0].seconds != runs[1].seconds
 
 
 @pytest.mark.parametrize("when", POLICY_NAMES)
 def test_accumulation_takes_several_batches_a_step(when: str) -> None:
     run = simulate(jobs.job(workers=2, when=when, accumulate=3, assignment="fixed"), 16, 1, 1, 1.0)
-    weights = [part[2] for action in run.actions() if action[0] == "update" for part in action[1]]
+    weights = [part[2] for action in decisions(run) if action[0] == "update" for part in action[1]]
     assert sorted(weights) == [2.0, 2.0, 3.0, 3.0, 3.0, 3.0]
     assert run.compute_s == {0: 8.0, 1: 8.0}
 
@@ -198,7 +199,7 @@ def test_an_all_reduce_decides_what_servers_do(
     """Also where some workers have no data left, and fill in."""
     job = Job(workers=workers, accumulate=accumulate)
     runs = [simulate(jobs.job(job, via=via), examples, batch, 2, uneven(seed)) for via in ("servers", "allreduce")]
-    assert runs[0].actions() == runs[1].actions()
+    assert decisions(runs[0]) == decisions(runs[1])
     assert runs[0].seconds == pytest.approx(runs[1].seconds)
 
 
@@ -222,7 +223,7 @@ def test_allreduce_continues_after_a_failure(seed: int) -> None:
     assert runs[0] == runs[1], "a seed is a schedule"
     assert not runs[0].error
     assert all_used(runs[0], 41, 2)
-    assert any(action[0] == "leave" for action in runs[0].actions())
+    assert any(action[0] == "leave" for action in decisions(runs[0]))
 
 
 @pytest.mark.parametrize("when", POLICY_NAMES)
@@ -239,7 +240,7 @@ def test_every_example_is_used_whatever_happens(when: str, seed: int) -> None:
     assert runs[0] == runs[1], "a seed is a schedule"
     assert not runs[0].error
     assert all_used(runs[0], 41, 2)
-    assert any(action[0] == "leave" for action in runs[0].actions())
+    assert any(action[0] == "leave" for action in decisions(runs[0]))
 
 
 def test_a_lost_worker_ends_the_run_by_name_or_does_not() -> None:
@@ -258,7 +259,7 @@ def test_a_worker_that_comes_back_goes_on_from_the_newest_version() -> None:
     events: list[Event] = [Kill(1, 2.5), Join(1, 6.5)]
     run = simulate(Job(workers=2, on_failure="restart"), 30, 1, 1, 1.0, events=events)
     assert all_used(run, 30, 1)
-    assert [a for a in run.actions() if a[0] in ("join", "leave")][2:4] == [("leave", 1), ("join", 1)]
+    assert [a for a in decisions(run) if a[0] in ("join", "leave")][2:4] == [("leave", 1), ("join", 1)]
     assert max(run.staleness) == 0
 
 
@@ -334,8 +335,8 @@ def test_a_runs_events_read_back_as_its_actions(tmp_path: Path) -> None:
     lines = [{"t": 0.0, "kind": "start", "index": 0}]
     lines += [{"t": 1.7e9 + time_s, "kind": kind, **fields} for time_s, kind, fields in run.log]
     (tmp_path / "events" / "server-0.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    assert from_folder(tmp_path) == run.actions()
-    assert {action[0] for action in run.actions()} == {"join", "update", "discard", "epoch", "leave"}
+    assert from_folder(tmp_path) == decisions(run)
+    assert {action[0] for action in decisions(run)} == {"join", "update", "discard", "epoch", "leave"}
     with pytest.raises(PacelineError):
         from_folder(tmp_path / "nowhere")
 

@@ -15,10 +15,15 @@ class BufferPool:
 
     def take(self, nbytes: int) -> memoryview:
         """Return an uninitialized buffer of `nbytes`."""
-        step = max(MIN_BYTES, 1 << max(0, nbytes.bit_length() - 3))
-        size = -(-nbytes // step) * step
+        size = pooled_bytes(nbytes)
         free = self._free.setdefault(size, [])
         buffer = free.pop() if free else np.empty(size, np.uint8)
         lent = buffer[:nbytes]
         weakref.finalize(lent, free.append, buffer).atexit = False
         return lent.data
+
+
+def pooled_bytes(nbytes: int) -> int:
+    """Round a size up to its size class."""
+    step = max(MIN_BYTES, 1 << max(0, nbytes.bit_length() - 3))
+    return -(-nbytes // step) * step

@@ -11,7 +11,7 @@ from paceline.costs import profile_file as profiles
 from paceline.costs.hardware import Device
 from paceline.costs.units import Bytes, BytesPerSecond, Count, Flops, FlopsPerSecond, Seconds, Watts
 from paceline.errors import JobError
-from paceline.plan.cli_support import Json, option, plain_console
+from paceline.plan.cli_support import Json, option, plain_console, plain_table
 from paceline.plan.estimate.cluster import cluster
 from paceline.plan.estimate.task import MAX_BATCH, matmul_dtype
 from paceline.plan.models.description import Description
@@ -73,9 +73,7 @@ def hardware(
         print(path.read_text("utf-8") if path.parent == profiles.SHIPPED else profiles.to_toml(found[names[0]]), end="")
         return 0
     console = plain_console()
-    table = Table(box=None, pad_edge=False)
-    for heading in ("device", "memory", "bandwidth", "bfloat16 peak", "achieved", "power"):
-        table.add_column(heading, justify="left" if heading == "device" else "right")
+    table = plain_table("device", "memory", "bandwidth", "bfloat16 peak", "achieved", "power", left=["device"])
     for each, profile in found.items():
         for device in profile.devices:
             peak, reached = device.peak_flops.get("bfloat16"), device.matmul_flops.get("bfloat16")
@@ -128,11 +126,7 @@ def _totals(found: Description, batch: int, optimizer: str, precision: memory.Pr
 
 def _show(found: Description, totals: dict[str, Any], batch: int, states: str, device: Device | None) -> None:
     console = plain_console()
-    table = Table(box=None, pad_edge=False)
-    for heading, justify in (("layer", "left"), ("kind", "left"), ("times", "right"), ("parameters", "right")):
-        table.add_column(heading, justify=justify)  # type: ignore[arg-type]
-    table.add_column("forward", justify="right")
-    table.add_column("kept", justify="right")
+    table = plain_table("layer", "kind", "times", "parameters", "forward", "kept", left=["layer", "kind"])
     for layer in found.layers:
         numbers = (str(Count(layer.parameters)), str(Flops(layer.flops)), str(Bytes(layer.kept_bytes)))
         table.add_row(layer.name, layer.kind, str(layer.repeated), *numbers)

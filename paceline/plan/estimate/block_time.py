@@ -53,7 +53,7 @@ def layer(task: Task, shape: Transformer, plan: Strategy) -> BlockTime:
     moved_s = sum(cluster.moved_s(task.width * elements) for elements in moves)
     forward_s = linear + attention_s + moved_s
     backward_s = 2 * linear + attention_back_s + 2 * moved_s
-    if task.practice.accumulates and task.width < 4:  # read and write 32 bits in cluster of writing 16
+    if task.practice.accumulates and task.width < 4:  # read and write 32 bits instead of writing 16
         backward_s += 6 * _layer_parameters(shape, plan) / cluster.memory_bytes_per_s
     forward_comm_s, backward_comm_s = _exchange_s(task, shape, plan, tokens, linear, (attention_s, attention_back_s))
     recompute_s = 0.0

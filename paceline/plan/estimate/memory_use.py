@@ -41,15 +41,13 @@ class MemoryUse(NamedTuple):
 
 def memory_use(task: Task, plan: Strategy, pace: Pace = SYNCHRONOUS) -> MemoryUse:
     """Return the fullest stage's memory (activations: Korthikanti et al. 2022; state: Rajbhandari et al. 2020)."""
-    return max((stage_memory(task, plan, stage, pace) for stage in peak_stages(task.model, plan)), key=_total)
+    return max(
+        (stage_memory(task, plan, stage, pace) for stage in peak_stages(task.model, plan)), key=lambda use: use.total
+    )
 
 
 def by_stage(task: Task, plan: Strategy) -> list[MemoryUse]:
     return [stage_memory(task, plan, stage) for stage in make_stages(plan.pipeline, task.model.depth, plan.layers)]
-
-
-def _total(use: MemoryUse) -> float:
-    return use.total
 
 
 def stage_memory(task: Task, plan: Strategy, stage: Stage, pace: Pace = SYNCHRONOUS) -> MemoryUse:

@@ -16,7 +16,7 @@ from paceline.launching.processes.interpreter import path_variables
 from paceline.links.transport import bind, connect
 from paceline.plan.measure.echo_server import END, HEAD, IDLE_TIMEOUT_S, MAX_BYTES, PING, SINK, TOKEN_BYTES, recv_exact
 from paceline.plan.measure.link_curve import PAYLOADS_BYTES, curve
-from paceline.plan.measure.timing import Sample, repeat, spread, summarise
+from paceline.plan.measure.timing import Sample, repeat, significant, spread, summarise
 from paceline.supervisor.child import Subprocess
 
 START_S = 15.0
@@ -108,7 +108,7 @@ def _latency(client: EchoClient, budget_s: float) -> Sample:
         left = (until_s - time.perf_counter()) / summarise(times_s).median
         times_s += client.ping(max(1, min(int(left / 4), 1000)))
     found = summarise(times_s[1:]).scaled(0.5)
-    return Sample(*(float(f"{value:.4g}") for value in (found.median, found.low, found.high)))
+    return Sample(significant(found.median), *spread(found))
 
 
 def _payload(client: EchoClient, size: int, round_trip_s: float, budget_s: float) -> Sample:

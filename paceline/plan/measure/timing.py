@@ -4,6 +4,8 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 AT_LEAST = 3
 
 
@@ -29,15 +31,7 @@ def summarise(values: Sequence[float]) -> Sample:
     >>> summarise([3.0, 1.0, 2.0])
     Sample(median=2.0, low=1.2, high=2.8)
     """
-    ordered = sorted(values)
-
-    def at(share: float) -> float:
-        place = share * (len(ordered) - 1)
-        below = int(place)
-        above = min(below + 1, len(ordered) - 1)
-        return ordered[below] + (ordered[above] - ordered[below]) * (place - below)
-
-    return Sample(at(0.5), at(0.1), at(0.9))
+    return Sample(*np.percentile(values, (50, 10, 90)).tolist())
 
 
 def timed(action: Callable[[], object]) -> float:
@@ -47,11 +41,11 @@ def timed(action: Callable[[], object]) -> float:
     return max(time.perf_counter() - began_s, 1e-9)
 
 
-def repeat(action: Callable[[], float], budget_s: float, at_least: int = AT_LEAST) -> Sample:
-    """Sample `action` until `budget_s` has passed and there are `at_least` samples."""
+def repeat(action: Callable[[], float], budget_s: float) -> Sample:
+    """Sample `action` until `budget_s` has passed and there are `AT_LEAST` samples."""
     until_s = time.perf_counter() + budget_s
     values: list[float] = []
-    while len(values) < at_least or time.perf_counter() < until_s:
+    while len(values) < AT_LEAST or time.perf_counter() < until_s:
         values.append(action())
     return summarise(values)
 

@@ -1,7 +1,6 @@
 """Describe any `nn.Module` by tracing its forward pass on fake tensors."""
 
 import contextlib
-import copy
 import logging
 import math
 from collections import Counter
@@ -25,7 +24,6 @@ from paceline.utils.torch_private import (
     aten_trilinear,
     own_parameters,
     tree_leaves,
-    tree_map,
 )
 
 
@@ -48,19 +46,6 @@ UNCOUNTED = {
     aten_trilinear: _bilinear,
 }
 """FLOP formulas for operators that torch's counter misses."""
-
-
-def from_module(module: nn.Module, *inputs: Any, name: str | None = None) -> Description:
-    """Trace `module(*inputs)` on a copy, listing layers in execution order. The batch size is the most common first
-    dimension of the inputs. Raises JobError if tracing fails, as with data-dependent control flow."""
-    name = name or type(module).__name__
-    fake_mode = FakeTensorMode(allow_non_fake_inputs=True)
-    with _tracing(name):
-        with fake_mode:
-            memo = _memo(module)
-        copied = copy.deepcopy(module, memo)  # outside fake mode, because other attributes are real
-        with fake_mode:
-            return _trace(Workload(name, copied, tree_map(_empty, inputs)))
 
 
 def from_script(path: str) -> Description:
@@ -159,21 +144,6 @@ class _TensorLifetimes(TorchDispatchMode):
     def after(self, end: int) -> int:
         """Return the bytes that are still live after module number `end`."""
         return sum(x.untyped_storage().nbytes() for x, first, last in self.used.values() if first <= end < last)
-
-
-def _empty(value: Any) -> Any:
-    if not isinstance(value, Tensor):
-        return value
-    return torch.empty_like(value, device="cpu", requires_grad=value.requires_grad)
-
-
-def _memo(module: nn.Module) -> dict[int, Any]:
-    """Build a deepcopy memo that replaces parameters and buffers with fake tensors."""
-    memo: dict[int, Any] = {}
-    for tensor in (*module.parameters(), *module.buffers()):
-        made = _empty(tensor)
-        memo[id(tensor)] = nn.Parameter(made, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else made
-    return memo
 
 
 def _storage_id(tensor: Tensor) -> int:

@@ -5,9 +5,9 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 
 from paceline.costs.units import Bytes, Seconds
+from paceline.plan.cli_support import plain_table
 from paceline.plan.estimate.cluster import Cluster
 from paceline.plan.estimate.error_band import about, relative_error, rounded
 from paceline.plan.estimate.strategy import format_runs
@@ -42,10 +42,9 @@ def show(
         f"{task.model.name}, {task.model.parameters} parameters, {examples(task)} a step, "
         f"on {devices}, {clusters[0].outer.name}",
     )
-    table = Table(box=None, pad_edge=False)
     rate = "tokens/s" if task.model.tokens > 1 else "examples/s"
-    for name in ("", "plan", "runs in", "step", rate, "fullest device", *(["training"] if trained else [])):
-        table.add_column(name, justify="left" if name in ("", "plan", "runs in") else "right")
+    columns = ["", "plan", "runs in", "step", rate, "fullest device", *(["training"] if trained else [])]
+    table = plain_table(*columns, left=columns[:3])
     for i, plan in enumerate(plans):
         row = _row(plan, found, task, trained)
         cells = [str(i + 1), str(plan), row["runs_in"], about(Seconds(plan.seconds))]

@@ -85,8 +85,8 @@ def memory_rows(plan: Plan, task: Task) -> list[tuple[str, MemoryUse, float]]:
     if isinstance(plan, MixedPlan):
         places = ["" if part.strategy.pipeline == 1 else f", {part.memory.stage} stage" for part in plan.parts]
         return [
-            (part.name + cluster, part.memory, part.memory_fraction)
-            for part, cluster in zip(plan.parts, places, strict=True)
+            (part.name + place, part.memory, part.memory_fraction)
+            for part, place in zip(plan.parts, places, strict=True)
         ]
     capacity = task.cluster.device.memory_bytes
     return [(f"the {use.stage}", use, use.total / capacity) for use in by_stage(task, plan.strategy)]

@@ -5,10 +5,10 @@ from dataclasses import asdict
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
 
 from paceline.costs.units import Bytes, Seconds
 from paceline.errors import JobError
+from paceline.plan.cli_support import plain_table
 from paceline.plan.estimate.cluster import Cluster
 from paceline.plan.estimate.error_band import about, relative_error, rounded
 from paceline.plan.estimate.task import Task
@@ -85,9 +85,7 @@ def show(
     columns += ["training"] if trained else []
     price = "training_price" if trained else "price_per_step"
     columns += [price.replace("_", " ")] if price in rows[0] else []
-    table = Table(box=None, pad_edge=False)
-    for name in columns:
-        table.add_column(name, justify="left" if name in ("", "strategy", "runs in") else "right")
+    table = plain_table(*columns, left=columns[:3])
     for i, (each, row) in enumerate(zip(plans, rows, strict=True)):
         extra = f" (devices: {each.devices})" if each.devices != cluster.devices else ""
         extra += f", batch {each.batch}" if answer.quality else ""

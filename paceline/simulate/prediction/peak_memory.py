@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from paceline.costs.hardware import Profile, Serving
 from paceline.job import Job
+from paceline.links.transport.buffer_pool import pooled_bytes
 from paceline.model.layout import MIN_CHUNK_BYTES, Chunk, Layout, lay_out
 from paceline.model.spec import ModelSpec, OptimizerSpec
 from paceline.policies import BSP
@@ -52,8 +53,9 @@ def peak_memory_bytes(job: Job, profile: Profile, spec: ModelSpec) -> tuple[int,
     held_bytes = sum(chunk.nbytes for chunk in held)
     trained_bytes = sum(chunk.nbytes for chunk in held if chunk.kind == "param")
     sum_bytes = max((chunk.nbytes for chunk in held), default=MIN_CHUNK_BYTES)
-    staged_bytes = job.workers * (trained_bytes if shared else sum(map(_pooled, held)))
-    staged_bytes += sum(sorted(map(_pooled, held))[-CONCURRENT_UPLOADS:]) if shared else 0
+    buffers = [pooled_bytes(chunk.nbytes) for chunk in held]
+    staged_bytes = job.workers * (trained_bytes if shared else sum(buffers))
+    staged_bytes += sum(sorted(buffers)[-CONCURRENT_UPLOADS:]) if shared else 0
     versions = 1 if isinstance(job.when, BSP) or job.workers == 1 else 2
     server_bytes = versions * held_bytes + state_bytes(spec, held) + staged_bytes + sum_bytes
     if job.servers.placement == "colocated":
@@ -73,12 +75,6 @@ def _allreduce_peaks(serving: Serving, spec: ModelSpec, layout: Layout) -> tuple
 
 def _with_margin(role: str, nbytes: int) -> int:
     return round((1 + MARGIN[role]) * nbytes)
-
-
-def _pooled(chunk: Chunk) -> int:
-    """Return a chunk's size, rounded up to a size class of the transport's buffer pool."""
-    step = max(4096, 1 << max(0, chunk.nbytes.bit_length() - 3))
-    return -(-chunk.nbytes // step) * step
 
 
 def state_bytes(spec: ModelSpec, chunks: Iterable[Chunk]) -> int:
