@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from paceline.errors import SaveError, VersionError
 from paceline.federated.model_tensors import ModelTensors
 from paceline.model.serialization.tensor_file import write_tensors
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 from paceline.utils.libraries import PEFT
 from paceline.utils.log import notice
 from paceline.utils.phrases import first_few
@@ -122,8 +122,7 @@ def write(folder: Path, config: str, weights: Mapping[str, Tensor]) -> None:
         what = f"the PEFT adapter needs tensors that are local, frozen or computed, and so not here: {_some(missing)}"
         raise SaveError(what, "use a site's adapter, or call save_pretrained() on a site's model")
     write_tensors({key: weights[name] for key, name in layout.tensors.items()}, folder / WEIGHTS, {"format": "pt"})
-    with atomic_write(folder / CONFIG) as temporary:
-        temporary.write_text(text, encoding="utf-8")
+    write_file(folder / CONFIG, text.encode())
     if layout.lost:
         notice(
             f"the PEFT adapter has no place for the trained tensors {_some(layout.lost)}. They are in the model file"

@@ -25,7 +25,7 @@ from paceline.store.events import event_types as ev
 from paceline.store.events.reader import replay
 from paceline.store.resume_undo import undo_killed
 from paceline.store.run import Run
-from paceline.utils import atomic_files
+from paceline.utils.atomic_files import write_file
 
 FILE_SUFFIXES = (".safetensors", ".st", ".pt", ".pth", ".bin")
 """A Hugging Face model is exported as a folder for `from_pretrained`, unless the name ends in one of these."""
@@ -148,8 +148,7 @@ def _write_pretrained(model: Pretrained, weights: Mapping[str, Tensor], out: Pat
         tensors = {key: weights[name] for key, name in keys.items()}
         save_tensors(tensors, out / file, {"format": "pt"})
     for file, text in model.configs.items():
-        with atomic_files.atomic_write(out / file) as path:
-            path.write_text(text, encoding="utf-8")
+        write_file(out / file, text.encode())
     if not extra:
         (out / EXTRA_FILE).unlink(missing_ok=True)  # It would belong to another model.
     return extra

@@ -26,7 +26,7 @@ from paceline.store.checkpoints.checkpoint_folder import Checkpoint
 from paceline.store.events import resumed_runs
 from paceline.store.events.best_effort_file import to_json
 from paceline.store.events.summary import load_summary
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 from paceline.utils.log import notice
 from paceline.utils.utf8 import to_utf8
 
@@ -181,7 +181,7 @@ def reopen(folder: Path, job: Job, is_served: bool = False) -> Checkpoint | None
     resumed_runs.rewind(
         folder, checkpoint.manifest.number, checkpoint.path_of(checkpoint_folder.MANIFEST).stat().st_mtime
     )
-    checkpoint_folder.remove_newer(folder, checkpoint)
+    checkpoint_folder.remove_newer(folder, checkpoint.manifest.number)
     _continue_with(job, folder)
     return checkpoint
 
@@ -191,8 +191,7 @@ def _continue_with(job: Job, folder: Path) -> None:
     (folder / checkpoint_folder.MIRROR_MARK).unlink(missing_ok=True)
     if (weights := folder / "model.safetensors").exists():
         weights.replace(folder / "model.before.safetensors")
-    with atomic_write(folder / "job.toml") as temporary:
-        temporary.write_text(to_utf8(to_toml(job)), "utf-8")
+    write_file(folder / "job.toml", to_utf8(to_toml(job)).encode())
 
 
 @contextlib.contextmanager

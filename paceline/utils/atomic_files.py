@@ -35,6 +35,12 @@ def atomic_write(path: Path, synced: bool = True, writer: str = "") -> Iterator[
             temporary.unlink(missing_ok=True)
 
 
+def write_file(path: Path, data: bytes, synced: bool = True) -> None:
+    """Write a file atomically, as in `atomic_write`. Raises SaveError."""
+    with atomic_write(path, synced) as temporary:
+        temporary.write_bytes(data)
+
+
 @contextlib.contextmanager
 def write_errors(path: Path) -> Iterator[None]:
     """Turn an OSError of the block into a SaveError that names `path`."""

@@ -24,7 +24,7 @@ from paceline.federated.simulation.clients import Clients
 from paceline.federated.simulation.driver import Driver
 from paceline.federated.simulation.options import PLACEMENT, Options
 from paceline.launching.script import loading
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 from paceline.utils.log import notice
 from paceline.utils.user_input import canonical, read_json
 
@@ -125,8 +125,7 @@ def simulate(
     clients = Clients(script, names, data_of, resolved, options, limits)
     opened = RunFolder.create(resolved, False) if resume is None else RunFolder.reopen(resume, False, **changes)
     with clients.loaded(), opened as folder:
-        with atomic_write(folder.path / SIMULATION, synced=False) as temporary:
-            temporary.write_text(json.dumps(record), "utf-8")
+        write_file(folder.path / SIMULATION, json.dumps(record).encode(), synced=False)
         if progress:
             folder.listeners.append(Progress(resolved))
         try:

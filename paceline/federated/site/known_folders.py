@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 import msgspec
 
 from paceline.errors import SaveError
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 from paceline.utils.log import notice
 from paceline.utils.records import Record
 
@@ -57,8 +57,7 @@ class KnownFolders:
             self._place.mkdir(0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise SaveError(f"cannot create {self._place}: {error.strerror}") from error
-        with atomic_write(self._own_file) as temporary:
-            temporary.write_bytes(msgspec.json.encode(entry))
+        write_file(self._own_file, msgspec.json.encode(entry))
         self._written = entry
 
     def others(self) -> Iterator[Entry]:

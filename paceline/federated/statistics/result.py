@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from paceline.errors import DataError, JobError
 from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Pooled
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 
 FILE = "statistics.json"
 HEADER_KEY = "paceline.inputs"
@@ -183,5 +183,4 @@ def write(folder: Path, run: str, declaration: Declaration, statistics: Mapping[
     if (stored := Stored(declaration, dict(statistics), run)) == Stored(run=run):
         (folder / name).unlink(missing_ok=True)
         return
-    with atomic_write(folder / name) as temporary:
-        temporary.write_bytes(msgspec.json.format(msgspec.json.encode(stored)) + b"\n")
+    write_file(folder / name, msgspec.json.format(msgspec.json.encode(stored)) + b"\n")

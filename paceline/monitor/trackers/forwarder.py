@@ -19,7 +19,7 @@ from paceline.monitor.trackers.process import FINISH_S, log_file
 from paceline.store.events.event_log import paths
 from paceline.store.events.logged_status import has_ended_early
 from paceline.utils import signals
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 from paceline.utils.log import PREFIX
 
 POLL_S = 1.0
@@ -80,8 +80,7 @@ class Forwarder:
             tracker.close("interrupted" if has_ended_early(self._folder) else self._status)
 
     def _save(self) -> None:
-        with atomic_write(self._file, False) as temporary:
-            temporary.write_bytes(msgspec.json.encode(self._sent))
+        write_file(self._file, msgspec.json.encode(self._sent), False)
 
     def _retry[Result](self, call: Callable[[], Result]) -> Result:
         """Repeat a failing call while the run lasts, and once more after its end."""

@@ -193,10 +193,10 @@ def _archive_part(path: Path, _modified_ns: int) -> m.CheckpointFile:
     return m.CheckpointFile(ARCHIVE, *integrity.checksum(path))
 
 
-def remove_newer(run: Path, checkpoint: Checkpoint) -> None:
-    """Free the numbers after `checkpoint`. Unfinished checkpoints are deleted, and committed ones are set aside."""
+def remove_newer(run: Path, last: int) -> None:
+    """Free the numbers after `last`. Unfinished checkpoints are deleted, and committed ones are set aside."""
     for number in _numbers(run):
-        if number <= checkpoint.manifest.number:
+        if number <= last:
             break
         if _manifest_path(folder_of(run, number)).exists():
             set_aside(run, number)
@@ -204,11 +204,8 @@ def remove_newer(run: Path, checkpoint: Checkpoint) -> None:
 
 
 def set_all_aside(run: Path) -> None:
-    """Free all numbers, for a run that starts from its beginning again. Unfinished checkpoints are deleted."""
-    for number in _numbers(run):
-        if _manifest_path(folder_of(run, number)).exists():
-            set_aside(run, number)
-        remove(run, number)
+    """Free all numbers, for a run that starts from its beginning again."""
+    remove_newer(run, last=-1)
 
 
 def set_aside(run: Path, number: int) -> None:

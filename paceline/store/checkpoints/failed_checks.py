@@ -14,7 +14,7 @@ from paceline import job as jobs
 from paceline.errors import SaveError
 from paceline.protocol.findings import Precaution, Verdict
 from paceline.store.checkpoints import checkpoint_folder
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 
 logger = logging.getLogger(__name__)
 
@@ -31,8 +31,8 @@ SUSPECT = "suspect"
 def record(run: Path, verdict: Verdict) -> None:
     """Store a verdict. If the disk refuses that, `remove_suspects` finds none."""
     try:
-        _write(run / VERDICTS, [*read_verdicts(run), verdict])
-        _write(run / OPEN_VERDICT, verdict)
+        write_file(run / VERDICTS, msgspec.json.encode([*read_verdicts(run), verdict]))
+        write_file(run / OPEN_VERDICT, msgspec.json.encode(verdict))
     except (OSError, SaveError) as error:
         logger.warning("the run folder cannot record a failed check: %s", error)
 
@@ -107,8 +107,3 @@ def _has_passed(folder: Path, right_updates: int) -> bool:
         return True
     # A later training phase counts its updates anew.
     return not manifest.training_stage and sum(manifest.versions) <= right_updates
-
-
-def _write(path: Path, value: object) -> None:
-    with atomic_write(path) as temporary:
-        temporary.write_bytes(msgspec.json.encode(value))

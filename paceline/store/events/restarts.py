@@ -9,7 +9,7 @@ from paceline.errors import SaveError, WayTooLarge
 from paceline.protocol.membership.elastic import Handover
 from paceline.store.events import event_types as ev
 from paceline.store.events.reader import replay
-from paceline.utils.atomic_files import atomic_write
+from paceline.utils.atomic_files import write_file
 
 HANDOVER = "machines.json"
 """Exists while a launcher runs a range of `machines`. A restart rolls server 0's log back, so that cannot hold it."""
@@ -43,8 +43,7 @@ def read_handover(folder: Path) -> Handover:
 def write_handover(folder: Path, handover: Handover) -> bool:
     """Store a handover, and return whether the disk has allowed that."""
     try:
-        with atomic_write(folder / HANDOVER, False) as temporary:
-            temporary.write_bytes(msgspec.json.encode(handover))
+        write_file(folder / HANDOVER, msgspec.json.encode(handover), False)
     except OSError, SaveError:
         return False
     return True
