@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from paceline.config import migration, presets, server_placement, validation, values
 from paceline.config import parallel as parallelism
-from paceline.config import presets, server_placement, validation, values
 from paceline.config.backends import Machines, Via, parse
 from paceline.config.local_sgd import Every
 from paceline.config.parallel import Parallel
@@ -22,7 +22,6 @@ from paceline.costs.units import Seconds
 from paceline.errors import JobError, nearest
 from paceline.links.emulation import NetworkSpec
 from paceline.policies import BSP, Policy
-from paceline.store import migration
 from paceline.utils.user_input import canonical, parse_nested, read_toml
 
 _DEFAULT_POLICY = BSP()  # Its identity tells an omitted `when` from an explicit "bsp".

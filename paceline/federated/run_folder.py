@@ -14,6 +14,7 @@ import torch
 from safetensors import SafetensorError
 from tomlkit.exceptions import ConvertError
 
+from paceline.config import migration
 from paceline.errors import JobError, SaveError
 from paceline.federated import adapter, checkpoint
 from paceline.federated.messages import Tensors
@@ -24,7 +25,7 @@ from paceline.federated.statistics import result as statistics
 from paceline.model.serialization.tensor_file import save_tensors
 from paceline.model.serialization.weights_file import encode_header, load_weights
 from paceline.monitor.trackers.process import tracking
-from paceline.store import folder_lock, migration
+from paceline.store import folder_lock
 from paceline.store.events.event_log import EventLog
 from paceline.utils.atomic_files import atomic_write, sync
 from paceline.utils.log import notice

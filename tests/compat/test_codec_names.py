@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from paceline import job as jobs
-from paceline.store import migration
+from paceline.config import migration
 
 
 @pytest.mark.parametrize(

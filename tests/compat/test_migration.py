@@ -10,9 +10,9 @@ import pytest
 import paceline
 from paceline import job as jobs
 from paceline.cli.training import job_from_arguments
+from paceline.config import migration
 from paceline.launching.cluster import requeue
 from paceline.run.api.serve import server_launcher
-from paceline.store import migration
 from tests.compat import record
 
 

@@ -15,10 +15,11 @@ from typing import Any
 import msgspec
 
 from paceline import job as jobs
+from paceline.config import migration
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.launching.cluster.launcher_environment import RUN_ID, RankInfo
-from paceline.store import folder_lock, migration
+from paceline.store import folder_lock
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.events import event_types as ev
 from paceline.store.events.reader import last

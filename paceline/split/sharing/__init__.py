@@ -7,7 +7,7 @@ Read the modules in this order:
    whose inputs differ by rank. `resumable.py` keeps a call inside `torch.compile`.
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`. `moves.py` and
    `stage_attributes.py` change that.
-3. `gradients.py` lets `backward()` leave work for later, where `delays.py` and `known_code.py` allow it.
+3. `gradients.py` lets `backward()` leave work for later, where `delays.py` allows it.
    `gradient_sums.py` adds the ranks' terms. On joined machines, `link_sum.py` gives them to `paceline.sums`,
    whose buckets `link_peers.py` carries and `link_meter.py` times.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,

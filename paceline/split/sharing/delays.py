@@ -25,7 +25,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
 
 from paceline.model.passes.forward_wrapper import ForwardWrapper
-from paceline.split.sharing.known_code import is_known_function, is_known_library, is_self_contained
+from paceline.model.passes.known_code import is_known_function, is_known_library, is_self_contained
 from paceline.utils.torch_private import (
     SavedTensor,
     base_or_self,

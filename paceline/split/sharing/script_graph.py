@@ -11,9 +11,9 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model import trees
+from paceline.model.passes.known_code import is_known_function
 from paceline.split.mesh import RankMesh
 from paceline.split.sharing.delays import walk_graph
-from paceline.split.sharing.known_code import is_known_function
 from paceline.split.sharing.lazy_tensor import LazyTensor, with_values
 from paceline.split.whole import reach
 from paceline.utils.torch_private import (

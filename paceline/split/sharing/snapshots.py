@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model import dirty_tracking, trees
+from paceline.model.passes.known_code import is_known_layer, origin_of, package_of
 from paceline.model.passes.model_state import ModelState
 from paceline.model.passes.script_code import is_script_class
 from paceline.model.tensor_hashes import digest_of
-from paceline.split.sharing.known_code import is_known_layer, origin_of, package_of
 from paceline.utils.torch_private import (
     backward_hooks,
     backward_pre_hooks,

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from paceline.model import trees
-from paceline.split.sharing.known_code import is_known_function
+from paceline.model.passes.known_code import is_known_function
 from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape
 from paceline.split.whole.parameter import WholeParameter
 from paceline.split.whole.tensor import WholeTensor

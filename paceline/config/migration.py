@@ -1,7 +1,7 @@
 """Bring the settings that an earlier release has stored to today's names, with the meaning that they had then.
 
 A run's `job.toml` and a federation's `federation.toml` have every key that their release knew, so their keys tell
-their age. This module imports nothing of paceline, because `job.load` calls it.
+their age.
 """
 
 from collections.abc import Callable, Iterable, Mapping
