@@ -4,5 +4,4 @@
 2. `checkpoints/` writes, verifies and transfers checkpoints. `export.py` turns one into a file of weights.
 3. `events/` writes and reads the event logs, and adds them up.
 4. `resumed_settings.py` compares a resume's settings with the stored ones, and `resume_undo.py` undoes a failed resume.
-5. `migration.py` reads the settings that earlier releases have stored.
 """

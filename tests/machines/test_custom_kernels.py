@@ -77,7 +77,7 @@ def test_references_that_a_library_took_earlier_are_patched(monkeypatch):
         return [int(kernel(torch.zeros(()))) for kernel in kernels]
 
     assert call_all() == [1] * 6
-    monkeypatch.setattr(custom_kernels, "_STAND_INS", torch.Tensor)
+    monkeypatch.setattr(custom_kernels, "StandIn", torch.Tensor)
     monkeypatch.setattr(custom_kernels, "_call_with_real_tensors", lambda *_: 7)
     with table.applied():
         assert call_all() == [7] * 6

@@ -5,9 +5,10 @@ any machine may do alone. A large output must be *fetched*, by all machines toge
 that machine runs the operations, and sends their small results, so a loss on the logits never moves the logits.
 """
 
+import contextlib
 import functools
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.passes import kernels
+from paceline.model.stand_in import StandIn, with_memory
 from paceline.utils.torch_private import (
     DisableTorchDispatch,
     DisableTorchFunctionSubclass,
@@ -118,7 +120,7 @@ def meta(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
         return torch.empty(tuple(shape), dtype=dtype, device="meta")
 
 
-class LazyTensor(Tensor):
+class LazyTensor(Tensor, StandIn):
     """A view of `values`, which have the layout of the meta tensor `base`. Autograd sees an ordinary tensor."""
 
     __torch_function__ = disabled_torch_function
@@ -141,6 +143,14 @@ class LazyTensor(Tensor):
     def is_pending(self) -> bool:
         """Whether reading this tensor would wait for another machine."""
         return self.elements.is_pending
+
+    @contextlib.contextmanager
+    def with_memory(self) -> Iterator[Tensor]:
+        real = _LocalValues.apply(self)
+        node = real.grad_fn
+        yield real
+        if real.grad_fn is not node:  # The function has called `mark_dirty`.
+            self.copy_(real.clone())
 
     def local(self) -> Tensor:
         """Return the values, without a graph."""
@@ -401,7 +411,19 @@ def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[La
     return target
 
 
-class UnknownShape(Tensor):
+class _LocalValues(torch.autograd.Function):
+    """Shares the memory in which a lazy tensor keeps its values, once they are on this machine."""
+
+    @staticmethod
+    def forward(ctx: Any, lazy: LazyTensor) -> Tensor:
+        return lazy.local().data
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Tensor:
+        return gradients[0]
+
+
+class UnknownShape(Tensor, StandIn):
     """An output of which not even the shape has arrived. Any use waits for `arrive`, and continues on its result."""
 
     arrive: Callable[[], Tensor]
@@ -411,6 +433,9 @@ class UnknownShape(Tensor):
         tensor = make_subclass(UnknownShape, torch.empty(0, dtype=dtype, device=device))
         tensor.arrive = functools.cache(arrive)
         return tensor
+
+    def with_memory(self) -> contextlib.AbstractContextManager[Tensor]:
+        return with_memory(self.arrive())
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -5,7 +5,7 @@ import copy
 import functools
 import math
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import torch
@@ -15,6 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.errors import ModelError
 from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.stand_in import StandIn, with_memory
 from paceline.model.tensor_bytes import is_own_hook
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.shards import ParameterShard, to_local
@@ -323,7 +324,7 @@ class WholeGradient(WholeTensor):
         self.binding.assign_gradient_data(self, value)
 
 
-class WholeParameter(nn.Parameter):
+class WholeParameter(nn.Parameter, StandIn):
     """A parameter of a split model. It has the whole shape but no memory, and computes through a `WholeTensor`."""
 
     binding: Binding
@@ -351,6 +352,14 @@ class WholeParameter(nn.Parameter):
         with contextlib.nullcontext() if parameters else plainly():  # It may be in a container that pytree lacks.
             result = func(*args, **kwargs)
         return parameters[id(result)][1] if id(result) in parameters else result
+
+    @contextlib.contextmanager
+    def with_memory(self) -> Iterator[Tensor]:
+        operand = self.binding.operand()
+        with with_memory(operand) as real:
+            if isinstance(operand, WholeTensor):  # A copy lacks the attributes that a library has set on the parameter.
+                vars(real).update(vars(self.binding.shard.parameter))
+            yield real
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Also give the script's own attributes to the shard, which the model's `forward` sees."""

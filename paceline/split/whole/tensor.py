@@ -5,7 +5,9 @@ other operator runs on gathered copies, and each rank keeps its part of what was
 Elementwise writes and norms skip the gathering.
 """
 
+import contextlib
 import functools
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
@@ -13,6 +15,7 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ModelError
+from paceline.model.stand_in import StandIn
 from paceline.split.region import Region
 from paceline.split.shards import TensorShard
 from paceline.split.whole.scope import is_using_shards
@@ -35,7 +38,7 @@ _REDUCTIONS = {aten.linalg_vector_norm.default, aten.sum.default, aten.max.defau
 """Applied to the results for the parts of a tensor, these give the result for the whole."""
 
 
-class WholeTensor(Tensor):
+class WholeTensor(Tensor, StandIn):
     """A view of `source`, as the script gets from `.data`, `.grad`, `detach()` or indexing. It has no memory."""
 
     source: SplitValues
@@ -54,6 +57,14 @@ class WholeTensor(Tensor):
             )
         self.source, self.geometry = source, at
         return self
+
+    @contextlib.contextmanager
+    def with_memory(self) -> Iterator[Tensor]:
+        real = self.clone()
+        before = real.detach().clone()  # A kernel's write raises no version counter.
+        yield real
+        if not before.equal(real):
+            self.data.copy_(real.detach())
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]

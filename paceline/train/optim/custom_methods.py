@@ -13,6 +13,7 @@ from torch.overrides import TorchFunctionMode
 from paceline.errors import OptimizerError
 from paceline.model.describe import is_standard
 from paceline.model.optimizers import introspection as custom
+from paceline.model.stand_in import StandIn
 from paceline.train.exchange.interfaces import OptimizerHome
 from paceline.train.exchange.optimizer_control import ONE_PASS, WeightSample
 from paceline.utils.torch_private import version_of
@@ -34,7 +35,7 @@ class OptimizerMethods:
 
     def _gradients(self) -> list[Tensor]:
         """Leave out a split model's. They are the whole worker's, and reading them may wait for other ranks."""
-        parameters = (p for p in custom.parameters_of(self._optimizer) if not hasattr(p, "binding"))
+        parameters = (p for p in custom.parameters_of(self._optimizer) if not isinstance(p, StandIn))
         return [p.grad for p in parameters if p.grad is not None]
 
     def _has_new_gradients(self) -> bool:

@@ -12,22 +12,15 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from paceline.model import trees
 from paceline.model.passes.known_code import is_known_function
-from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape
-from paceline.split.whole.parameter import WholeParameter
-from paceline.split.whole.tensor import WholeTensor
+from paceline.model.stand_in import StandIn, with_memory
 from paceline.train.patches import function_apply
 from paceline.utils.torch_private import compiler_error, skip_compiling_frame
 
 logger = logging.getLogger(__name__)
 
 _OWN_CODE = str(Path(__file__).parents[2]) + os.sep
-
-_STAND_INS = (LazyTensor, UnknownShape, WholeParameter, WholeTensor)
 
 
 @contextlib.contextmanager
@@ -36,7 +29,7 @@ def passing_real_tensors(function_class: Any, name: str) -> Iterator[None]:
     base = function_class.__base__
 
     def apply(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if any(isinstance(each, _STAND_INS) for each in args) and not is_known_function(cls):
+        if any(isinstance(each, StandIn) for each in args) and not is_known_function(cls):
             return _call_with_real_tensors(functools.partial(super(base, cls).apply, **kwargs), args)
         return super(base, cls).apply(*args, **kwargs)
 
@@ -49,45 +42,7 @@ def passing_real_tensors(function_class: Any, name: str) -> Iterator[None]:
 
 def _call_with_real_tensors(function: Callable[..., Any], args: Any) -> Any:
     with contextlib.ExitStack() as stack:
-        return function(*(stack.enter_context(_real(each)) for each in args))
-
-
-@contextlib.contextmanager
-def _real(value: Any) -> Iterator[Any]:
-    """Yield a tensor with memory for a stand-in, which gets its gradient and the writes in this block."""
-    attributes = {}
-    if isinstance(value, UnknownShape):
-        value = value.arrive()
-    elif isinstance(value, WholeParameter):
-        attributes = vars(value.binding.shard.parameter)
-        value = value.binding.operand()
-    if isinstance(value, LazyTensor):
-        real = _LocalValues.apply(value)
-        node = real.grad_fn
-        yield real
-        if real.grad_fn is not node:  # The function has called `mark_dirty`.
-            value.copy_(real.clone())
-    elif isinstance(value, WholeTensor):
-        real = value.clone()
-        vars(real).update(attributes)
-        before = real.detach().clone()  # A kernel's write raises no version counter.
-        yield real
-        if not before.equal(real):
-            value.data.copy_(real.detach())
-    else:
-        yield value
-
-
-class _LocalValues(torch.autograd.Function):
-    """Shares the memory in which a lazy tensor keeps its values, once they are on this machine."""
-
-    @staticmethod
-    def forward(ctx: Any, lazy: LazyTensor) -> Tensor:
-        return lazy.local().data
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> Tensor:
-        return gradients[0]
+        return function(*(stack.enter_context(with_memory(each)) for each in args))
 
 
 def skipping_untraceable(compile_frame: Callable[..., Any]) -> Callable[..., Any]:
@@ -118,4 +73,4 @@ def skipping_untraceable(compile_frame: Callable[..., Any]) -> Callable[..., Any
 
 
 def _has_stand_in(frame: Any) -> bool:
-    return any(isinstance(each, _STAND_INS) for each in trees.leaves(list(frame.f_locals.values())))
+    return any(isinstance(each, StandIn) for each in trees.leaves(list(frame.f_locals.values())))
