@@ -3,8 +3,9 @@
 from typing import Any
 
 from paceline.integrations import spark
-from paceline.integrations.spark import check as check
-from paceline.integrations.spark import launch as launch
+from paceline.integrations.spark import check, launch
+
+__all__ = ["check", "launch"]
 
 
 def __getattr__(name: str) -> Any:
