@@ -1,18 +1,17 @@
-"""Machines choose from real steps, say how fast those are, and accept a new kind of way from one table row."""
+"""Machines choose from real steps, say how fast those are, and accept a new kind of way from one file."""
 
 import pytest
 import torch
 from msgspec.structs import replace
 from torch import nn
 
-from paceline.machines.choice import measurement, prediction, real_steps, speed, step_watch
-from paceline.machines.choice.kinds import KINDS
-from paceline.machines.choice.kinds.base import WayKind
-from paceline.machines.choice.kinds.everywhere import WholeCalls
+from paceline.machines.choice import kinds, measurement, prediction, real_steps, speed, step_watch
+from paceline.machines.choice.kinds.table import KINDS, find_kinds
 from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.step_watch import StepTimes
-from paceline.machines.choice.ways import Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Way
+from tests.machines import new_kind
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import MB, accumulated, profile
 from tests.machines.test_falling_back import Particular, Shrinking, Storing, layers
@@ -158,23 +157,40 @@ def test_machines_leave_turns_in_which_all_of_them_compute_every_pass():
     assert "must compute each whole pass" in lines
 
 
-class Toy(WayKind):
-    noun = "a toy"
-    label = sentence = "machines {names} play"
-
-    def families(self, profile, groups):
-        return [[Way("toy", ranks)] for ranks in groups]
-
-    def passes_s(self, profile, way):
-        return 0.0, [0.0] * len(way.ranks)
-
-    def build(self, setting):
-        return WholeCalls(setting.shared)
+@pytest.fixture
+def striped_kind(monkeypatch):
+    monkeypatch.setattr(kinds, "__path__", [*kinds.__path__, *new_kind.__path__])
+    monkeypatch.setitem(KINDS, "striped", find_kinds()["striped"])
 
 
-@pytest.mark.usefixtures("passes_of_a_second")
-def test_a_new_kind_of_way_needs_one_class_and_one_row(monkeypatch):
-    monkeypatch.setitem(KINDS, "toy", Toy())
-    ways, lines = on_machines(accumulating)
-    assert ways[-1] == Way("toy", (0, 1))
-    assert "machines 0 and 1 play" in lines
+@pytest.mark.usefixtures("passes_of_a_second", "striped_kind")
+def test_a_new_way_is_one_file():
+    def script(machine):
+        rows = []
+        model = machine.prepare(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)).double())
+
+        def loss_of(batch):
+            rows.append(len(batch))
+            return model(batch).square().mean()
+
+        losses = []
+        for batch in torch.randn(3, 8, 4).double():
+            if machine.split is None:
+                (loss := loss_of(batch)).backward()
+            else:
+                loss = machine.split.shared.backward(loss_of, batch)
+            losses.append(loss.item())
+            machine.step()
+        assert rows[-1] == (8 if machine.split is None else 4)
+        return losses
+
+    ways, lines = on_machines(script)
+    assert ways[-1] == Way("striped", (0, 1))
+    assert "machines 0 and 1 each compute a stripe of the rows" in lines
+
+
+@pytest.mark.usefixtures("striped_kind")
+@pytest.mark.parametrize(("technique", "is_offered"), [(DIVIDED_ROWS, False), (STAGES, True), (WHOLE_PASSES, True)])
+def test_an_obstacle_rules_out_a_new_way_that_uses_its_technique(technique, is_offered):
+    found = prediction.candidates(profile(0.6, [2, 2], is_loss=True, obstacles={technique: "of the script"}))
+    assert any(each.way.kind == "striped" for each in found) == is_offered

@@ -42,15 +42,15 @@ from paceline.machines.choice.arrangement import Arrangement
 from paceline.machines.choice.chooser import Chooser
 from paceline.machines.choice.fallbacks import Fallbacks
 from paceline.machines.choice.frozen_models import FrozenModels
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.base import Setting, WayKind
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.measurement import Profiler
 from paceline.machines.choice.memory_watch import MemoryWatch
 from paceline.machines.choice.side_calls import RepeatedDraws, SideCalls
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.step_profiles import StepProfiles
 from paceline.machines.choice.step_watch import StepTimes
-from paceline.machines.choice.ways import Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, Way
 from paceline.machines.divided.divided_batch import Draws
 from paceline.machines.turns.black_box import LibraryPass
 from paceline.machines.turns.evaluation import EvaluationInTurns
@@ -397,7 +397,7 @@ class AdaptiveModel(WayRunner):
         self.arrangement.pass_sizes = ()
         stored_name = self.profiles.find_newly_stored_tensor()
         if stored_name:
-            self._fallbacks.rule_out(f"forward() stores a tensor in {stored_name}", kinds=("divided", "pipeline"))
+            self._fallbacks.rule_out(f"forward() stores a tensor in {stored_name}", (DIVIDED_ROWS, STAGES))
         chooser.on_step([StepTimes(*each) for each in times])
         # If two steps have shown the chooser no call, there is nothing to share, and all machines do the same work.
         has_seen_call = chooser.has_chosen or chooser.has_measured

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from paceline.config.parallel import MICRO_BATCHES_PER_RANK
 from paceline.errors import ModelError
 from paceline.machines.choice.frozen_models import FrozenModels
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.base import Setting
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.passes.micro_batches import Workload
@@ -37,7 +37,7 @@ class Arrangement:
 
     Attributes:
         way: The active way. Before the first choice, every machine computes every call, or they form a pipeline.
-        kind: That way's row in the table of kinds.
+        kind: That way's `WayKind`.
         runner: Computes the calls in that way.
         runners: By kind, those that have been built. A kind that was never tried has not touched the model.
         recomputable: The blocks that a way may still decide to recompute.

@@ -13,13 +13,19 @@ from paceline.errors import ModelError, PacelineError
 from paceline.machines.choice import memory_limits, prediction, real_steps, step_watch, whole_step
 from paceline.machines.choice.announcer import Announcer
 from paceline.machines.choice.arrangement import Arrangement
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.base import Drawback
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.links import measure_links
 from paceline.machines.choice.measurement import with_links
 from paceline.machines.choice.memory_watch import MemoryWatch
 from paceline.machines.choice.step_watch import StepTimes, StepWatch
-from paceline.machines.choice.ways import Prediction, Profile, SideCall, Way
+from paceline.machines.choice.ways import (
+    STAGES,
+    Prediction,
+    Profile,
+    SideCall,
+    Way,
+)
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.out_of_memory import is_out_of_memory
 from paceline.model.passes.micro_batches import Workload
@@ -325,7 +331,7 @@ class Chooser:
             self._plan_review(_Review(profile, step_s, "a change in how the batch is divided"))
 
     def rule_out(self, obstacles: dict[str, str]) -> None:
-        """Keep later choices from the kinds of ways that these reasons exclude."""
+        """Keep later choices from the techniques or kinds of ways that these reasons exclude."""
         (self._obstacles if self._profile is None else self._profile.obstacles).update(obstacles)
 
     def exclude(self, error: ModelError, work: Workload, caller: object) -> None:
@@ -378,7 +384,7 @@ class Chooser:
         try:
             real_steps.add_trials(outline, self._model.measure(work, self._is_fresh))
         except ModelError as error:
-            outline.obstacles["pipeline"] = error.what
+            outline.obstacles[STAGES] = error.what
 
     def _measure(self, work: Workload, caller: object, began_s: float) -> None:
         self._calls[caller] += 1
@@ -391,7 +397,7 @@ class Chooser:
                 self._fall_back(error)
             else:  # A custom kernel may fail only in a trial, and real steps need none.
                 self._outline = self._model.outline(work)
-                self._outline.obstacles["pipeline"] = error.what
+                self._outline.obstacles[STAGES] = error.what
                 self._works[caller] = work
                 self._watched_step = self._steps
             return

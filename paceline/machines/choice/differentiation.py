@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError, ScriptError
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES
 from paceline.machines.divided.divided_batch import Draws
 from paceline.model import trees
 from paceline.model.random_states import numpy_state
@@ -34,7 +35,7 @@ from paceline.utils.torch_private import (
 DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
 REPEATS_BACKWARD = "the script runs backward twice for one forward pass"
 
-EXCLUDED_KINDS = {DIFFERENTIATES: ("turns", "divided", "pipeline"), REPEATS_BACKWARD: ("pipeline",)}
+RULED_OUT = {DIFFERENTIATES: (WHOLE_PASSES, DIVIDED_ROWS, STAGES), REPEATS_BACKWARD: (STAGES,)}
 """Passes in turn serve `torch.autograd.grad`, but gain nothing."""
 
 Gradients = Sequence[Tensor | None]

@@ -18,8 +18,8 @@ from torch import Tensor
 from paceline.errors import ModelError
 from paceline.machines.choice.arrangement import Arrangement
 from paceline.machines.choice.chooser import NEW_CALL, Chooser
-from paceline.machines.choice.differentiation import DIFFERENTIATES, EXCLUDED_KINDS, Recomputations
-from paceline.machines.choice.ways import Way
+from paceline.machines.choice.differentiation import DIFFERENTIATES, RULED_OUT, Recomputations
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.passes.micro_batches import Workload
 from paceline.split.link_mesh import LinkMesh
@@ -76,11 +76,11 @@ class Fallbacks:
         chooser = self._get_chooser()
         return self._arrangement.kind.has_stages or (chooser is not None and chooser.has_chosen)
 
-    def rule_out(self, reason: str, kinds: Sequence[str] = ()) -> None:
-        """Keep later choices from these `kinds` of ways. By default, they are the reason's `EXCLUDED_KINDS`."""
+    def rule_out(self, reason: str, techniques: Sequence[str] = ()) -> None:
+        """Keep later choices from these `techniques`. By default, they are those that `RULED_OUT` lists."""
         chooser = self._get_chooser()
         if chooser is not None:
-            chooser.rule_out(dict.fromkeys(kinds or EXCLUDED_KINDS[reason], reason))
+            chooser.rule_out(dict.fromkeys(techniques or RULED_OUT[reason], reason))
 
     # New kinds of calls -----------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class Fallbacks:
         # Earlier passes are still open, so no machine may drop a weight. A divided batch computes the call whole, but
         # a pipeline must first bring all weights to every machine.
         if self._arrangement.kind.has_stages:
-            chooser.rule_out({"pipeline": error.what})
+            chooser.rule_out({STAGES: error.what})
             if not chooser.has_chosen or not self._end_step_everywhere(NEW_CALL):
                 raise error
 
@@ -127,7 +127,7 @@ class Fallbacks:
         """
         chooser = self._get_chooser()
         if self._arrangement.kind.takes_whole_passes:  # Passes in turn can serve the call, so they may stay.
-            self.rule_out(DIFFERENTIATES, kinds=("divided", "pipeline"))
+            self.rule_out(DIFFERENTIATES, techniques=(DIVIDED_ROWS, STAGES))
             return self._shared.collector.grad
         if chooser is None:
             return None

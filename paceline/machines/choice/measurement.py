@@ -16,11 +16,22 @@ from torch.optim import Optimizer
 from paceline.errors import ModelError, PacelineError
 from paceline.machines.choice import peak_memory
 from paceline.machines.choice.allocations import Allocations
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.pipeline import MAX_MICRO_BATCHES_PER_STAGE
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.links import Link, measure_links
 from paceline.machines.choice.timed_pass import TimedPass
-from paceline.machines.choice.ways import FIRST, LAST, PREVIOUS, Layer, Machine, Profile, Way
+from paceline.machines.choice.ways import (
+    DIVIDED_ROWS,
+    FIRST,
+    LAST,
+    MICRO_BATCHES,
+    PREVIOUS,
+    STAGES,
+    Layer,
+    Machine,
+    Profile,
+    Way,
+)
 from paceline.model import batch_norm, trees
 from paceline.model.allocator import trim_heap
 from paceline.model.out_of_memory import REMEDIES, is_out_of_memory
@@ -145,7 +156,7 @@ class Profiler:
         machines = [Machine([(rows, 1.0)], memory_bytes=limit) for limit in self._memory.limits]
         profile = Profile(rows, machines, layers, outer, len(placement.blocks), work.is_loss, is_outline=True)
         if len(placement.blocks) < 2:
-            profile.obstacles["pipeline"] = NO_BLOCKS
+            profile.obstacles[STAGES] = NO_BLOCKS
         self._links = self._links or measure_links(self._mesh)
         return with_links(profile, self._links)
 
@@ -208,9 +219,9 @@ class Profiler:
 
         profile = self._profile(work, rows, first, latest)
         if first.has_outer_draws and profile.blocks and self._skips_blocks_by_chance(work, first):
-            profile.obstacles["pipeline"] = "the model skips blocks at random, as LayerDrop does"
+            profile.obstacles[STAGES] = "the model skips blocks at random, as LayerDrop does"
         if weight_problem:
-            profile.obstacles |= dict.fromkeys(("divided", "micro-batches", "pipeline"), weight_problem)
+            profile.obstacles |= dict.fromkeys((DIVIDED_ROWS, MICRO_BATCHES, STAGES), weight_problem)
         machine.passes_s = points or [(first.rows, first.total_s)]
         machine.optimizer_s = self._optimizer_s()
         if points and latest.rows == rows and latest.total_s >= MIN_LAYER_S * len(latest.units):
@@ -356,11 +367,11 @@ class Profiler:
         profile.loss_input_bytes = sized.loss_input_bytes
         profile.is_serial = bool(sized.changes.buffers or sized.changes.floats)
         if problem := _need_for_whole_batch(placement.model, sized, rows):
-            profile.obstacles["micro-batches"] = problem
+            profile.obstacles[MICRO_BATCHES] = problem
         if len(placement.blocks) < 2:
-            profile.obstacles["pipeline"] = NO_BLOCKS
+            profile.obstacles[STAGES] = NO_BLOCKS
         elif not is_complete:
-            profile.obstacles["pipeline"] = "the script's first call does not run all of the model's blocks"
+            profile.obstacles[STAGES] = "the script's first call does not run all of the model's blocks"
         return profile
 
     def _place(self, unit: Unit | None) -> int:

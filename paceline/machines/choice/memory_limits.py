@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from paceline.costs.units import Bytes
 from paceline.errors import ModelError
 from paceline.machines.choice import peak_memory, prediction, report
-from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.model.out_of_memory import MAX_RESTARTS, REMEDIES
 from paceline.split.sharing.memory import MARGINS

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from paceline.costs.codecs import AUTO_CODECS, TOLERANCE, most_bits
 from paceline.machines.choice import timing
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.base import MIN_GAIN
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Prediction, Profile, SideCall, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.split.control_rounds import hops as control_hops
@@ -29,7 +29,7 @@ def candidates(profile: Profile) -> list[Prediction]:
     """Return the best way of each kind for each number of machines, in the order of preference."""
     by_speed = sorted(range(1, len(profile.machines)), key=lambda rank: profile.machines[rank].pass_s(profile.rows))
     groups = [(0, *sorted(by_speed[:count])) for count in range(1, len(profile.machines))]
-    possible = [kind for name, kind in KINDS.items() if name not in profile.obstacles]
+    possible = [kind for kind in KINDS.values() if kind.find_obstacle(profile.obstacles) is None]
     families = [family for kind in possible for family in kind.families(profile, groups)]
     return sorted((min((predict(profile, way) for way in ways), key=preference) for ways in families), key=preference)
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from paceline.costs.codecs import AUTO_CODECS
 from paceline.machines.choice import prediction
 from paceline.machines.choice.measurement import NOISE
-from paceline.machines.choice.ways import Profile, Way
+from paceline.machines.choice.ways import WHOLE_PASSES, Profile, Way
 
 MAX_SUM_S = 2.0
 """If the gradients need longer on the link, a pipeline may well win, and trials cost less than steps without one."""
@@ -37,7 +37,7 @@ def first_turns(outline: Profile) -> Way | None:
     """Return equal turns if a library's loss is known to allow them. Otherwise the first step must show the script."""
     size = len(outline.machines)
     each, rest = divmod(round(outline.passes_per_sum), size)
-    if not each or not outline.is_library_loss or "turns" in outline.obstacles:
+    if not each or not outline.is_library_loss or WHOLE_PASSES in outline.obstacles:
         return None
     return Way("turns", tuple(range(size)), tuple(each + (rank < rest) for rank in range(size)))
 

@@ -8,9 +8,17 @@ from msgspec.structs import replace
 
 from paceline.costs.units import BitsPerSecond, Bytes, Seconds
 from paceline.machines.choice import prediction
-from paceline.machines.choice.kinds import KINDS
 from paceline.machines.choice.kinds.base import WayKind
-from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
+from paceline.machines.choice.kinds.table import KINDS
+from paceline.machines.choice.ways import (
+    DIVIDED_ROWS,
+    MICRO_BATCHES,
+    WHOLE_PASSES,
+    Machine,
+    Prediction,
+    Profile,
+    Way,
+)
 from paceline.machines.divided.cost import DivisionCost
 from paceline.split.sharing.messages import INT8_SCALE
 from paceline.sums.auto_codec import hint_line
@@ -28,7 +36,7 @@ IDEAL_BITS_PER_S = 1e15
 
 
 def obstacle_name(key: str) -> str:
-    """Name what a key of `Profile.obstacles` rules out: a kind of way, or "micro-batches"."""
+    """Name what a key of `Profile.obstacles` rules out: a kind of way, or a technique."""
     return KINDS[key].noun if key in KINDS else key
 
 
@@ -105,11 +113,13 @@ def candidate_lines(profile: Profile, chosen: Way, machines: Sequence[int]) -> l
     lines = [f"{mark:1} {step:>{widths[1]}}  {memory:<{widths[2]}}  {name}" for mark, step, memory, name in rows]
     if profile.is_outline:
         lines.append("these figures come from real steps, and leave out the memory and the traffic of activations")
-    obstacles = {kind: why for kind, why in profile.obstacles.items() if kind != "turns" or profile.passes_per_sum > 1}
+    obstacles = dict(profile.obstacles)
+    if profile.passes_per_sum <= 1:  # There is only one pass to take.
+        obstacles.pop(WHOLE_PASSES, None)
     for reason in dict.fromkeys(obstacles.values()):
         kinds = " or ".join(obstacle_name(kind) for kind, own in obstacles.items() if own == reason)
         lines.append(f"not considered: {kinds}, because {reason}")
-    return lines + (division_lines(profile, chosen) if "divided" not in profile.obstacles else [])
+    return lines + (division_lines(profile, chosen) if DIVIDED_ROWS not in profile.obstacles else [])
 
 
 def side_lines(profile: Profile, chosen: Way) -> list[str]:
@@ -131,7 +141,7 @@ def division_lines(profile: Profile, chosen: Way) -> list[str]:
     if cost.reason and round(100 * cost.whole_share):
         share = f"{cost.whole_share:.0%} of the model's work"
         lines.append(f"in a divided batch, every machine does {share} for all rows, because {cost.reason}")
-    if chosen.kind != "divided" and (costs := _deciding_costs(profile)):
+    if not KINDS[chosen.kind].divides_rows and (costs := _deciding_costs(profile)):
         lines.append(f"a divided batch would be the fastest way, but {costs}")
     return lines
 
@@ -139,10 +149,10 @@ def division_lines(profile: Profile, chosen: Way) -> list[str]:
 def _deciding_costs(profile: Profile) -> str:
     """Describe the costs of the division, if it would be the best way without them."""
     cost = profile.division
-    if (
-        cost == DivisionCost()
-        or prediction.candidates(replace(profile, division=DivisionCost()))[0].way.kind != "divided"
-    ):
+    if cost == DivisionCost():
+        return ""
+    best_without_costs = prediction.candidates(replace(profile, division=DivisionCost()))[0].way
+    if not KINDS[best_without_costs.kind].divides_rows:
         return ""
     latency = Seconds(max(each.latency_s for each in profile.machines))
     parts = {
@@ -171,7 +181,7 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
     own = profile.machines[rank]
     used = profile.machines[chosen.ranks[0]]
     workers = f"try --workers {len(profile.machines)}, which gives each machine its own batches"
-    in_turn = "accumulate gradients over several passes" if "turns" not in profile.obstacles else workers
+    in_turn = "accumulate gradients over several passes" if WHOLE_PASSES not in profile.obstacles else workers
 
     def best_without(**changes: Any) -> Way | None:
         nonlocal profile
@@ -191,7 +201,7 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
     if costs and best_without(division=DivisionCost()):
         return f"in a divided batch {costs}", f"use larger batches or a closer link, or {in_turn}"
     if best := best_without(obstacles={}, division=DivisionCost()):
-        reason = obstacles.get(best.kind) or obstacles.get("micro-batches")
+        reason = KINDS[best.kind].find_obstacle(obstacles) or obstacles.get(MICRO_BATCHES)
         return reason or "the model cannot be divided well", f"change that, or {in_turn}"
     if max(profile.rows, profile.passes_per_sum) <= len(chosen.ranks):
         return f"a pass has only {profile.rows} row{'s' * (profile.rows > 1)}", f"use larger batches, or {in_turn}"

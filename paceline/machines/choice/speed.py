@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from paceline.costs.units import Seconds
 from paceline.machines.choice import prediction, step_watch
-from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.measurement import NOISE
 from paceline.machines.choice.step_watch import StepTimes
 from paceline.machines.choice.ways import Profile, Way

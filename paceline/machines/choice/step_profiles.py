@@ -20,7 +20,7 @@ from paceline.machines.choice.memory_watch import MemoryWatch
 from paceline.machines.choice.side_calls import SideCalls
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.sum_compression import sum_shares
-from paceline.machines.choice.ways import Profile, SideCall
+from paceline.machines.choice.ways import DIVIDED_ROWS, MICRO_BATCHES, STAGES, WHOLE_PASSES, Profile, SideCall
 from paceline.machines.turns.rotation import size_of
 from paceline.model import trees
 from paceline.model.passes.micro_batches import Workload
@@ -151,13 +151,13 @@ class StepProfiles:
         profile.is_library_loss = self.is_in_library_loss
         profile.has_other_models = bool(self._arrangement.frozen) or len(self._shared.interceptor.roots) > 1
         if trees.differentiable(work.batch):
-            profile.obstacles["turns"] = "an input of the model needs its gradient"
+            profile.obstacles[WHOLE_PASSES] = "an input of the model needs its gradient"
         if Precaution.WHOLE_BATCHES in self._shared.mesh.circumstances.precautions:
-            profile.obstacles |= dict.fromkeys(("divided", "micro-batches"), FAILED_AUDIT)
+            profile.obstacles |= dict.fromkeys((DIVIDED_ROWS, MICRO_BATCHES), FAILED_AUDIT)
         return self._avoiding_pipeline(profile) if self.pipeline_drawback else profile
 
     def _avoiding_pipeline(self, profile: Profile) -> Profile:
         """Return the profile with a pipeline ruled out, unless no other way fits in memory."""
-        without_pipeline = replace(profile, obstacles={"pipeline": self.pipeline_drawback} | profile.obstacles)
+        without_pipeline = replace(profile, obstacles={STAGES: self.pipeline_drawback} | profile.obstacles)
         has_other_way = any(each.load <= 1 for each in prediction.candidates(without_pipeline))
         return without_pipeline if has_other_way else profile

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from paceline.machines.choice import prediction
-from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
 
 WARM_UP_STEPS, FIRST_STEPS = 2, 3
@@ -210,7 +210,7 @@ def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
     unexplained_s = step_s - current.step_s
     found = []
     for each in prediction.candidates(profile):
-        if each.way.kind == "alone":
+        if len(each.way.members) == 1:
             is_faster = each.step_s < step_s
         else:
             each = replace(each, step_s=max(each.step_s + unexplained_s, max(each.busy_s)))

@@ -13,11 +13,21 @@ FIRST, LAST, PREVIOUS = -1, -2, -3
 """Where a layer outside the blocks runs: on the first stage, on the last, or with the layer before it."""
 
 
+WHOLE_PASSES = "turns"
+DIVIDED_ROWS = "divided"
+STAGES = "pipeline"
+MICRO_BATCHES = "micro-batches"
+"""The techniques that a script can rule out, as keys of `Profile.obstacles`.
+
+An obstacle applies to every kind of way that uses its technique, so the code that finds one needs to know no kind.
+"""
+
+
 class Way(Struct, frozen=True):
     """How a worker uses its machines.
 
     Attributes:
-        kind: Its row in `kinds.KINDS`.
+        kind: The `name` of its `WayKind`.
         ranks: The machines that compute, in the order of their stages.
         shares: The passes of a step, or the rows of a divided batch, that each of them takes. Other steps and batches
             are shared in proportion.
@@ -209,7 +219,7 @@ class Profile(Struct):
         sum_share: That share for the codec whose step is being predicted.
         feedback_bytes: The error feedback of a compressed sum.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
-        obstacles: By kind, why a way would not keep one process's result.
+        obstacles: By technique or by kind, why a way would not keep one process's result.
         links: By the ranks of their ends. Without them, every hop counts as the worst link from the leader.
         is_outline: Whether no trial has run. The times are then those of real steps, all blocks count as equal, and
             activations count as nothing.

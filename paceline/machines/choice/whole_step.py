@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from paceline.machines.choice import prediction
-from paceline.machines.choice.kinds import KINDS
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.timing import SHORT_PASS_S
-from paceline.machines.choice.ways import Profile, Way
+from paceline.machines.choice.ways import STAGES, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 
 MANY_PASSES, MAX_WATCHED_SLOWDOWN = 16, 5.0
@@ -18,7 +18,7 @@ MANY_PASSES, MAX_WATCHED_SLOWDOWN = 16, 5.0
 def can_watch(profile: Profile) -> bool:
     """Return whether every machine has the speed and the memory to compute a whole step."""
     passes_s = [each.pass_s(profile.rows) for each in profile.machines]
-    everywhere = Way("turns", tuple(range(len(passes_s))), (1,) * len(passes_s))
+    everywhere = Way("everywhere", tuple(range(len(passes_s))))
     return (
         max(passes_s) <= max(MAX_WATCHED_SLOWDOWN * min(passes_s), SHORT_PASS_S)
         and prediction.predict(profile, everywhere).load <= 1
@@ -69,7 +69,7 @@ def combine(measured: Mapping[object, Profile], calls: Mapping[object, int], obs
     outer = replace(outer, trained_bytes=outer.trained_bytes + trained_bytes, kept_bytes=outer.kept_bytes + kept_bytes)
     obstacles = {kind: why for each in (*others, profile) for kind, why in each.obstacles.items()} | obstacles
     if len(calls) > 1:
-        obstacles["pipeline"] = "the script calls several models"
+        obstacles[STAGES] = "the script calls several models"
     per_sum = passes if profile.may_accumulate else profile.passes_per_sum
     return replace(
         profile,

@@ -10,6 +10,7 @@ from paceline.machines.choice.ways import Profile, Way
 class Alone(Divided):
     """The model runs as it is. Only `worker.backward` may divide a batch, into micro-batches that save memory."""
 
+    name = "alone"
     noun = "one machine"
     label = "machine {names} alone"
     sentence = "machine {names} trains alone"

@@ -3,14 +3,14 @@
 import functools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from paceline.errors import ModelError
 from paceline.job import Job
 from paceline.machines.choice import peak_memory
-from paceline.machines.choice.ways import Prediction, Profile, SideCall, Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Prediction, Profile, SideCall, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.machines.divided.divided_batch import Draws
 from paceline.model.passes.micro_batches import Workload
@@ -46,10 +46,13 @@ class Setting:
 class WayKind[Runner: WayRunner](ABC):
     """One kind of way. It has no state, and its defaults suit a way in which every machine holds the whole model.
 
-    A subclass sets the three texts, and implements `families`, `passes_s` and `build`. The texts may use `{names}`,
-    `{shares}` and `{cuts}`. The methods that take a runner are collective.
+    A subclass sets `name` and the three texts, and implements `families`, `passes_s` and `build`. The texts may use
+    `{names}`, `{shares}` and `{cuts}`. The methods that take a runner are collective.
+
+    The flags below tell other code how to treat the kind, and which of a script's obstacles rule it out.
 
     Attributes:
+        name: Its `Way.kind`. Checkpoints store it, so it must not change.
         noun: Its name in "not considered: ..., because".
         label: A way's line in the table of candidates.
         sentence: Announces the choice.
@@ -60,6 +63,7 @@ class WayKind[Runner: WayRunner](ABC):
         intercepts_units: Whether it must see the calls of the blocks, which keeps `torch.compile` out of them.
     """
 
+    name: str
     noun: str
     label: str
     sentence: str
@@ -74,6 +78,16 @@ class WayKind[Runner: WayRunner](ABC):
         return []
 
     # Predicting -------------------------------------------------------------------------------------------------------
+
+    def find_obstacle(self, obstacles: Mapping[str, str]) -> str | None:
+        """Return the reason that rules out this kind or a technique that it uses, if there is one."""
+        applies = {
+            WHOLE_PASSES: self.takes_whole_passes,
+            DIVIDED_ROWS: self.divides_rows,
+            STAGES: self.has_stages,
+            self.name: True,
+        }
+        return next((reason for key, reason in obstacles.items() if applies.get(key)), None)
 
     @abstractmethod
     def families(self, profile: Profile, groups: Sequence[Group]) -> list[Iterable[Way]]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from paceline.machines.choice import peak_memory, timing
 from paceline.machines.choice.kinds.base import Group, Setting, WayKind, as_flag, recompute_options
-from paceline.machines.choice.ways import Machine, Profile, Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, MICRO_BATCHES, Machine, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.machines.divided.divided_batch import DividedBatch
 from paceline.model.passes.micro_batches import Workload
@@ -20,6 +20,7 @@ from paceline.split.sharing.shared_model import SharedModel
 class Divided(WayKind[DividedBatch]):
     """Each machine computes some rows of every batch."""
 
+    name = "divided"
     noun = "a divided batch"
     label = "machines {names} with {shares} rows of each batch"
     sentence = "machines {names} divide each batch, and compute {shares} of its rows"
@@ -88,12 +89,12 @@ class Divided(WayKind[DividedBatch]):
         return runner.find_division(work, caller)
 
     def obstacle(self, way: Way) -> str:
-        return "divided"
+        return DIVIDED_ROWS
 
 
 def variants(profile: Profile, way: Way) -> Iterator[Way]:
     """Yield a way with each possible number of micro-batches, with recomputation and without it."""
-    can_accumulate = profile.is_loss and profile.obstacles.keys().isdisjoint(("divided", "micro-batches"))
+    can_accumulate = profile.is_loss and profile.obstacles.keys().isdisjoint((DIVIDED_ROWS, MICRO_BATCHES))
     can_accumulate &= not profile.is_outline  # Only memory is a reason for it.
     counts = [2**power for power in range((profile.rows // len(way.ranks)).bit_length())] if can_accumulate else [1]
     for recomputes in recompute_options(profile):

@@ -27,6 +27,7 @@ class WholeCalls(WayRunner):
 class Everywhere(WayKind[WholeCalls]):
     """It is right for any script and gains nothing, so it is never a candidate."""
 
+    name = "everywhere"
     noun = "repeating all work"
     label = "machines {names} with all of the work each"
     sentence = "machines {names} each compute everything"

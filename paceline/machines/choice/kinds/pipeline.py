@@ -21,7 +21,7 @@ from paceline.machines.choice.kinds.base import (
     recompute_options,
 )
 from paceline.machines.choice.links import order_stages
-from paceline.machines.choice.ways import FIRST, LAST, Layer, Prediction, Profile, SideCall, Way
+from paceline.machines.choice.ways import FIRST, LAST, MICRO_BATCHES, STAGES, Layer, Prediction, Profile, SideCall, Way
 from paceline.machines.divided.coupling import find_coupling
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.script_code import is_script_class
@@ -49,6 +49,7 @@ UNTRIED_FACTOR = 1.15
 class Pipelined(WayKind[Pipeline]):
     """Each machine holds and computes some of the model's blocks. One stage lets another machine than 0 train alone."""
 
+    name = "pipeline"
     noun = "a pipeline"
     label = "a pipeline of machines {names}, cut at {cuts}"
     sentence = "machines {names} form a pipeline, and each holds a part of the model"
@@ -71,7 +72,7 @@ class Pipelined(WayKind[Pipeline]):
         return [self._pipelines(profile, ranks) for ranks in orders if len(ranks) <= profile.blocks]
 
     def _pipelines(self, profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
-        finest = 1 if "micro-batches" in profile.obstacles else profile.rows
+        finest = 1 if MICRO_BATCHES in profile.obstacles else profile.rows
         if profile.is_outline and profile.machines[0].pass_s(profile.rows) < timing.SHORT_PASS_S:
             finest = 1
         most = min(finest, MAX_MICRO_BATCHES_PER_STAGE * len(ranks))
@@ -221,7 +222,7 @@ class Pipelined(WayKind[Pipeline]):
             raise Drawback(flaw.cause)
 
     def obstacle(self, way: Way) -> str:
-        return "micro-batches" if way.micro_batches > 1 else "pipeline"
+        return MICRO_BATCHES if way.micro_batches > 1 else STAGES
 
     def on_chosen(self, runner: Pipeline, chosen: Prediction, profile: Profile) -> None:
         runner.assignment.is_settled = True

@@ -12,6 +12,7 @@ from paceline.machines.turns.rotation import Rotation
 class Turns(WayKind[PassesInTurn]):
     """Each machine computes some of a step's passes."""
 
+    name = "turns"
     noun = "passes in turn"
     label = "machines {names} in turn, with {shares} passes of each step"
     sentence = "machines {names} take turns, and compute {shares} of each step's passes"
