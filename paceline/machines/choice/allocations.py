@@ -14,6 +14,7 @@ from torch import Tensor, UntypedStorage
 
 from paceline.machines.choice.ways import Size
 from paceline.model import trees
+from paceline.split.sharing.delays import is_dense
 from paceline.utils.torch_private import (
     DispatchKey,
     DispatchKeySet,
@@ -119,5 +120,4 @@ class Allocations(TorchDispatchMode):
 
 def has_storage(tensor: Tensor) -> bool:
     """Return whether a tensor has one block of memory, and does not only wrap other tensors."""
-    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
-    return tensor.layout is torch.strided and not (is_wrapper or tensor.is_nested) and tensor_has_storage(tensor)
+    return is_dense(tensor) and tensor_has_storage(tensor)

@@ -5,22 +5,22 @@ pass, each of them computes that pass again, and differentiates its own copy.
 """
 
 import contextlib
-import random
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError, ScriptError
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES
 from paceline.machines.divided.divided_batch import Draws
+from paceline.machines.turns.black_box import python_random_states
 from paceline.model import trees
-from paceline.model.random_states import numpy_state
+from paceline.model.passes.micro_batches import versions_of
 from paceline.split.sharing import randomness, script_graph
 from paceline.split.sharing.delays import count_hooks
-from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape, with_values
+from paceline.split.sharing.lazy_tensor import UnknownShape, detached, with_values
 from paceline.split.sharing.shared_model import Call, SharedModel
 from paceline.split.whole import reach
 from paceline.split.whole.scope import using_shards
@@ -29,7 +29,6 @@ from paceline.utils.torch_private import (
     current_graph_task_id,
     is_checkpoint_valid,
     is_graph_kept,
-    version_or_zero,
 )
 
 DIFFERENTIATES = "the script calls torch.autograd.grad(), or backward() with inputs or create_graph"
@@ -94,7 +93,7 @@ class Recomputations:
         finally:
             self.terms = {}
         with torch.set_grad_enabled(options["create_graph"]):
-            return [_add(own, terms.get(each)) for each, own in zip(inputs, found, strict=True)]
+            return [reach.add_terms(own, terms.get(each)) for each, own in zip(inputs, found, strict=True)]
 
 
 class _SharedPass:
@@ -104,7 +103,7 @@ class _SharedPass:
         shared, device = owner.shared, owner.shared.mesh.device
         self._owner, self._shared = owner, shared
         self._call: Call | None = call
-        self._snapshot, self._versions = shared.snapshots.current(call.module), _versions(call.arguments)
+        self._snapshot, self._versions = shared.snapshots.current(call.module), versions_of(call.arguments)
         self._stage_attributes = shared.moves.attributes
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
         self._step, self._inputs = shared.steps(), len(trees.differentiable(call.arguments))
@@ -120,7 +119,10 @@ class _SharedPass:
         if not own or not all(script_graph.is_attached(each, self._call.arguments) for each in own.values()):
             return output
         self._positions = list(own)
-        attached = _Switch.apply(self._backward, len(own), *own.values(), *trees.differentiable(self._call.arguments))
+        makers = [functools.partial(detached, each) for each in own.values()]
+        attached = _Switch.apply(
+            self._backward, makers, None, *own.values(), *trees.differentiable(self._call.arguments)
+        )
         by_id = dict(zip(map(id, own.values()), attached, strict=True))
         return trees.map_tensors(lambda each: by_id.get(id(each), each), output)
 
@@ -168,12 +170,12 @@ class _SharedPass:
             for hook in hooks:
                 hook.remove()
             for parameter, term in zip(list(terms), found[len(inputs) :], strict=True):
-                terms[parameter] = _add(terms[parameter], term)
+                terms[parameter] = reach.add_terms(terms[parameter], term)
         return found[: len(inputs)]
 
     def _recompute(self, call: Call, arguments: Any, reason: str) -> list[Tensor]:
         shared, device = self._shared, self._shared.mesh.device
-        if _versions(call.arguments) != self._versions:
+        if versions_of(call.arguments) != self._versions:
             raise _error(reason, "its input has been overwritten")
         if shared.steps() != self._step:
             raise _error(reason, "the optimizer has stepped since")
@@ -205,39 +207,19 @@ class _SharedPass:
             yield
 
 
-class _Switch(torch.autograd.Function):
-    """Returns the first `count` tensors. Its backward pass decides whether they or the others get a gradient."""
+class _Switch(script_graph.SharedBackward):
+    """Decides in its backward pass whether the shared pass or the call's inputs get a gradient.
 
-    @staticmethod
-    def forward(ctx: Any, backward: Callable[[Gradients], Gradients], count: int, *tensors: Tensor) -> Any:
-        ctx.run_backward = backward
-        ctx.set_materialize_grads(False)
-        return tuple(
-            LazyTensor(each.elements, each.base, each.device, each.geometry)
-            if isinstance(each, LazyTensor)
-            else each.detach()
-            for each in tensors[:count]
-        )
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        return None, None, *ctx.run_backward(gradients)
+    It is a class of its own, so that `is_attached` does not take it for a shared pass.
+    """
 
 
 def _is_plain_backward() -> bool:
     return not torch.is_grad_enabled() and bool(is_checkpoint_valid())
 
 
-def _add(one: Tensor | None, other: Tensor | None) -> Tensor | None:
-    return one if other is None else other if one is None else one + other
-
-
-def _versions(arguments: Any) -> list[int]:
-    return [version_or_zero(each) for each in trees.tensors(arguments)]
-
-
 def _random_states(device: torch.device, of_torch: bool) -> object:
-    return of_torch and randomness.fingerprint(device), random.getstate(), numpy_state(np.random.get_state())
+    return of_torch and randomness.fingerprint(device), python_random_states()
 
 
 def _error(reason: str, obstacle: str) -> ScriptError:

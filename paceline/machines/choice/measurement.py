@@ -32,6 +32,7 @@ from paceline.machines.choice.ways import (
     Profile,
     Way,
 )
+from paceline.machines.divided.division import state_problem
 from paceline.model import batch_norm, trees
 from paceline.model.allocator import trim_heap
 from paceline.model.out_of_memory import REMEDIES, is_out_of_memory
@@ -268,12 +269,12 @@ class Profiler:
 
     def _weight_problem(self, work: Workload, first: TimedPass, norms: dict[str, float]) -> str:
         """Say so if every pass changes a weight further, and not only one that finds a flag unset."""
-        if not _changed_weight(self._placement.model, norms):
+        if not comparison.find_changed_weight(self._placement.model, norms):
             return ""
         for _ in range(2):
             norms = comparison.weight_norms(self._placement.model)
             self._pass(work, first.rows, first.batched, False, first.skips_from, carries_over=True)
-        return _changed_weight(self._placement.model, norms)
+        return comparison.find_changed_weight(self._placement.model, norms)
 
     def _skips_blocks_by_chance(self, work: Workload, first: TimedPass) -> bool:
         """Make a pass in which every coin shows its rare side. A pipeline's own trial would rarely see that."""
@@ -428,20 +429,10 @@ def _part(work: Workload, batched: list[int], rows: int) -> Any:
     return take_rows(work.batch, batched, slice(0, rows)) if batched else trees.map_tensors(Tensor.clone, work.batch)
 
 
-def _changed_weight(model: nn.Module, norms: dict[str, float]) -> str:
-    try:
-        comparison.check_weights(model, norms)
-    except ModelError as error:
-        return error.what
-    return ""
-
-
 def _need_for_whole_batch(model: nn.Module, trial: TimedPass, rows: int) -> str:
     """Return why micro-batches would change the result, if they would. A divided batch has its own trial."""
-    if trial.changes.buffers:
-        return f"the forward pass updates the buffer {trial.changes.buffers[0]}, as batch norm does in training mode"
-    if trial.changes.floats:
-        return f"the forward pass updates the attribute {trial.changes.floats[0]}"
+    if problem := state_problem(trial.changes.buffers, trial.changes.floats):
+        return problem
     if batch_norm.training_layers(model):
         return "batch norm uses the statistics of the batch"
     return "the model failed on a part of the batch" if rows > 1 and not trial.batched else ""

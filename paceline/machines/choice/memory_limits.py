@@ -10,6 +10,7 @@ from paceline.machines.choice import peak_memory, prediction, report
 from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.model.out_of_memory import MAX_RESTARTS, REMEDIES
+from paceline.split.sharing import memory
 from paceline.split.sharing.memory import MARGINS
 
 MIN_OVERCOMMIT = 2
@@ -26,7 +27,7 @@ FIX = "; or ".join(["use smaller batches with gradient accumulation, or worker.b
 def may_fit(profile: Profile, way: Prediction) -> bool:
     """Return whether a way keeps the limits that the user has set, and is not far beyond the estimated ones."""
     factor = max(MIN_OVERCOMMIT, len(profile.machines))
-    machines = [profile.machines[rank] for rank in way.way.ranks]
+    machines = profile.machines_of(way.way)
     pairs = zip(way.memory_bytes, machines, strict=True)
     return all(need <= each.memory_bytes * (1 if each.is_memory_given else factor) for need, each in pairs)
 
@@ -48,10 +49,8 @@ def may_keep(profile: Profile, way: Prediction) -> bool:
 
 def shortage(profile: Profile, way: Prediction, machines: Sequence[int]) -> tuple[Bytes, str]:
     """Return the memory that a way lacks, and a text with what each machine needs and has."""
-    limits = [profile.machines[rank].memory_bytes for rank in way.way.ranks]
-    triples = list(zip(way.way.ranks, way.memory_bytes, limits, strict=True))
-    needs = [f"machine {machines[rank]} needs {Bytes(need)} and has {Bytes(limit)}" for rank, need, limit in triples]
-    return Bytes(sum(max(0.0, need - limit) for _, need, limit in triples)), "; ".join(needs)
+    limits = [each.memory_bytes for each in profile.machines_of(way.way)]
+    return memory.shortage([machines[rank] for rank in way.way.ranks], way.memory_bytes, limits)
 
 
 def memory_error(profile: Profile, machines: Sequence[int]) -> ModelError:
@@ -68,9 +67,7 @@ def memory_error(profile: Profile, machines: Sequence[int]) -> ModelError:
 
 def halve_rows(profile: Profile, way: Way) -> bool:
     """Ask for smaller passes, because a trial of this way has run out of memory. Return False if there are none."""
-    pairs = list(
-        zip((profile.machines[rank] for rank in way.ranks), KINDS[way.kind].pass_rows(profile, way), strict=True)
-    )
+    pairs = list(zip(profile.machines_of(way), KINDS[way.kind].pass_rows(profile, way), strict=True))
     if all(rows == 1 for _, rows in pairs) or any(rows > machine.max_rows for machine, rows in pairs):
         return False
     for machine, rows in pairs:
@@ -96,7 +93,7 @@ def has_smaller_way(profile: Profile, way: Way) -> bool:
 
 def _share(profile: Profile, way: Way) -> float:
     """Return the largest share of a machine's memory that a way's tensors need."""
-    pairs = zip(KINDS[way.kind].needs(profile, way), (profile.machines[rank] for rank in way.ranks), strict=True)
+    pairs = zip(KINDS[way.kind].needs(profile, way), profile.machines_of(way), strict=True)
     return max((need - each.overhead_bytes) / min(each.memory_bytes, UNKNOWN_BYTES) for need, each in pairs)
 
 

@@ -27,7 +27,7 @@ MAX_SIDE_ROWS = 64
 
 def candidates(profile: Profile) -> list[Prediction]:
     """Return the best way of each kind for each number of machines, in the order of preference."""
-    by_speed = sorted(range(1, len(profile.machines)), key=lambda rank: profile.machines[rank].pass_s(profile.rows))
+    by_speed = sorted(range(1, len(profile.machines)), key=lambda rank: profile.pass_s(rank))
     groups = [(0, *sorted(by_speed[:count])) for count in range(1, len(profile.machines))]
     possible = [kind for kind in KINDS.values() if kind.find_obstacle(profile.obstacles) is None]
     families = [family for kind in possible for family in kind.families(profile, groups)]
@@ -69,7 +69,7 @@ def _profiles_by_codec(profile: Profile, way: Way) -> dict[str, Profile]:
 
 def _outside_passes_s(profile: Profile, way: Way) -> float:
     """Return the rest of a step: the optimizer, the script's own code, side calls, and the machines' meetings."""
-    machines = [profile.machines[rank] for rank in way.ranks]
+    machines = profile.machines_of(way)
     trained = trained_shares(profile, way)
     rest_s = [each.optimizer_s * share + each.other_s for each, share in zip(machines, trained, strict=True)]
     step_s = max(*rest_s, profile.machines[0].other_s) + ALONE_S

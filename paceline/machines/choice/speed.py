@@ -41,8 +41,7 @@ def largest_loss(profile: Profile, way: Way, observed: Sequence[StepTimes], mach
     own = [observed[rank] for rank in way.ranks]
     busiest = max(own, key=lambda each: each.model_s)
     passes_s = [
-        each.all_passes_s or each.passes * profile.machines[rank].pass_s(profile.rows)
-        for rank, each in zip(way.ranks, own, strict=True)
+        each.all_passes_s or each.passes * profile.pass_s(rank) for rank, each in zip(way.ranks, own, strict=True)
     ]
     mean_s = sum(each.model_s for each in own) / count
     balanced_s = 1 / sum(1 / (each or 1) for each in passes_s)  # if the work could be divided at will, and for free

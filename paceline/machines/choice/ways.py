@@ -261,6 +261,14 @@ class Profile(Struct):
         """Sum an attribute of `Layer` over the whole model."""
         return float(sum(getattr(layer, attribute) for layer in (*self.layers, self.outer)))
 
+    def machines_of(self, way: Way) -> list[Machine]:
+        """Return the machines that compute in a way, in the order of its `ranks`."""
+        return [self.machines[rank] for rank in way.ranks]
+
+    def pass_s(self, rank: int) -> float:
+        """Return a machine's time for a pass over all rows."""
+        return self.machines[rank].pass_s(self.rows)
+
     def stage_indices(self, way: Way) -> list[int]:
         """Return for each layer the position of its machine in a pipeline's `ranks`."""
         indices: list[int] = []

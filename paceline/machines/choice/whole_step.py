@@ -53,7 +53,7 @@ def combine(measured: Mapping[object, Profile], calls: Mapping[object, int], obs
     """Return the profile of the call that takes most of a step, with the time and the gradients of all calls."""
 
     def total_s(caller: object, rank: int) -> float:
-        return calls[caller] * measured[caller].machines[rank].pass_s(measured[caller].rows)
+        return calls[caller] * measured[caller].pass_s(rank)
 
     main = max(measured, key=lambda caller: total_s(caller, 0))
     profile = measured[main]
@@ -87,7 +87,7 @@ def mean_cost(
     costs: Mapping[object, DivisionCost], measured: Mapping[object, Profile], calls: Mapping[object, int]
 ) -> DivisionCost:
     """Return the cost of an average pass of a step that calls several models."""
-    times_s = {each: calls[each] * measured[each].machines[0].pass_s(measured[each].rows) for each in costs}
+    times_s = {each: calls[each] * measured[each].pass_s(0) for each in costs}
     whole_s = {each: times_s[each] * cost.whole_share for each, cost in costs.items()}
 
     def mean(name: str) -> float:

@@ -10,7 +10,7 @@ from torch import nn
 from paceline.machines.divided.division import FAILED_ON_PART
 from paceline.machines.divided.mixing import RowTracker
 from paceline.model import batch_norm, trees
-from paceline.model.passes.micro_batches import Workload, batched_choices, count_rows, take_rows
+from paceline.model.passes.micro_batches import Workload, batched_choices, batched_inputs, count_rows, take_rows
 from paceline.model.passes.trials import Baseline, trial_pass, undone
 from paceline.split.pass_observer import PassObserver
 from paceline.split.sharing import huggingface, saved_tensors
@@ -52,7 +52,7 @@ def _follow_rows(
 
 def _run(model: nn.Module, work: Workload, batched: list[int], size: int, tracker: RowTracker) -> str:
     batch = trees.map_tensors(lambda each: each.detach().clone(), take_rows(work.batch, batched, slice(0, size)))
-    inputs = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched]
+    inputs = batched_inputs(batch, batched)
     with (
         saved_tensors.keeping_no_activations(),
         batch_norm.replaced(batch_norm.training_layers(model), lambda values, *_: values.clone()),

@@ -17,7 +17,7 @@ from paceline.machines.divided.mixing import Level, RowTracker
 from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision
 from paceline.model.out_of_memory import is_out_of_memory
-from paceline.model.passes.micro_batches import Workload, batched_choices, count_rows, take_rows
+from paceline.model.passes.micro_batches import Workload, batched_choices, batched_inputs, count_rows, take_rows
 from paceline.model.passes.trials import Baseline, trial_pass, undone, without_garbage_collection, without_zero_weights
 from paceline.split.mesh import RankMesh
 from paceline.split.pass_observer import PassObserver, Term
@@ -231,7 +231,7 @@ class _Trials:
             batch = take_rows(trees.map_tensors(Tensor.detach, work.batch), batched, rows)
             if self._is_inner:
                 batch = trees.map_tensors(Tensor.clone, batch)
-            inputs = [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched]
+            inputs = batched_inputs(batch, batched)
             marks = _marks(batch) if self._is_inner else None
             flow.label_output(inputs)
             with (

@@ -19,6 +19,7 @@ from paceline.model.passes.micro_batches import Workload, take_rows
 from paceline.split.audit.gradients import Mismatch, Recorder, Rehearsal
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import huggingface
+from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.shared_model import SharedModel
 
 
@@ -82,7 +83,7 @@ class BodyRehearsal(Rehearsal):
                 self._differentiate(huggingface.without_caches(output), recorder)
 
     def _call(self, recorder: Recorder, batch: Any) -> Any:
-        inputs = [torch.autograd.graph.get_gradient_edge(each) for each in trees.differentiable(batch)]
+        inputs = nodes_of(trees.differentiable(batch))
         output = self.function(batch)
         recorder.shield(trees.differentiable(output), inputs)
         return output

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from paceline.model import trees
-from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, meta, with_values
+from paceline.split.sharing.lazy_tensor import LazyTensor, UnknownShape, Values, detached, meta, with_values
 
 _parts = weakref.WeakKeyDictionary[Values, tuple[Tensor, int, list[int]]]()
 """This machine's rows, their dimension, and each machine's number of them."""
@@ -53,15 +53,7 @@ def for_trial(batch: Any) -> Any:
 
 def without_graph(batch: Any) -> Any:
     """Return a batch of leaves that keeps no pass alive. It joins nothing."""
-
-    def leaf(tensor: Tensor) -> Tensor:
-        if not tensor.requires_grad:
-            return tensor
-        if isinstance(tensor, LazyTensor):
-            return LazyTensor(tensor.elements, tensor.base, tensor.device, tensor.geometry).requires_grad_()
-        return tensor.detach().requires_grad_()
-
-    return trees.map_tensors(leaf, batch)
+    return trees.map_tensors(lambda each: detached(each).requires_grad_() if each.requires_grad else each, batch)
 
 
 def join(parts: Sequence[Tensor | None], sizes: Sequence[int]) -> Tensor | None:

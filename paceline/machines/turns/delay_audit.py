@@ -19,7 +19,7 @@ from paceline.model.out_of_memory import is_out_of_memory
 from paceline.model.passes.trials import auditing
 from paceline.protocol.findings import Finding, Precaution
 from paceline.split.audit.gradients import Recorder
-from paceline.split.audit.sketches import Sketch, relative_distances
+from paceline.split.audit.sketches import Sketch, add_term, relative_distances
 from paceline.split.sharing import randomness, script_graph
 from paceline.split.sharing.audit_schedule import Schedule
 from paceline.split.sharing.gradients import Delay
@@ -151,8 +151,7 @@ def _sketching(model: nn.Module) -> Iterator[dict[str, Sketch]]:
 
     def on_gradient(name: str, gradient: Tensor | None) -> None:
         if gradient is not None:
-            sketch = Sketch.of(gradient)
-            sketches[name] = sketches[name] + sketch if name in sketches else sketch
+            add_term(sketches, name, Sketch.of(gradient))
 
     with contextlib.ExitStack() as hooks:
         for name, parameter in model.named_parameters():

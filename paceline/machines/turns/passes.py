@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import get_gradient_edge
 
 from paceline.errors import ModelError
 from paceline.machines.turns.black_box import (
@@ -35,6 +34,7 @@ from paceline.model.passes.model_state import ModelState
 from paceline.protocol.findings import Precaution
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import outputs, randomness, script_graph
+from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.gradients import BackwardQueue, Delay
 from paceline.split.sharing.kept_graphs import KeptGraphs
 from paceline.split.sharing.lazy_tensor import with_values
@@ -457,7 +457,7 @@ class PassesInTurn(WayRunner):
             self.queue.tasks.append(check)
 
     def _find_delay(self, turn: Turn, tensors: list[Tensor]) -> Delay | None:
-        nodes = [get_gradient_edge(each).node for each in trees.differentiable(tensors)]
+        nodes = nodes_of(trees.differentiable(tensors))
         return self._gradients.find_delay(nodes, functools.partial(self._shared.snapshots.current, turn.module))
 
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:

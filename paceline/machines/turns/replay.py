@@ -9,12 +9,12 @@ from torch import Tensor
 
 from paceline.errors import ModelError
 from paceline.model import trees
+from paceline.model.passes.micro_batches import versions_of
 from paceline.split.sharing import randomness, script_graph
 from paceline.split.sharing.delays import count_hooks
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.sharing.snapshots import Snapshot
 from paceline.split.whole.scope import using_shards
-from paceline.utils.torch_private import version_or_zero
 
 
 class Replay:
@@ -27,7 +27,7 @@ class Replay:
         device = shared.mesh.device
         self._shared, self._snapshot = shared, snapshot
         self._call: tuple[Callable[..., Any], Any, Any] | None = function, arguments, randomness.current_state(device)
-        self._versions = _versions(arguments)
+        self._versions = versions_of(arguments)
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
         self._tensors: list[Tensor] | None = None
         self._has_hooks = False
@@ -65,7 +65,7 @@ class Replay:
         shared = self._shared
         device = shared.mesh.device
         function, arguments, state = self._call
-        if _versions(arguments) != self._versions:
+        if versions_of(arguments) != self._versions:
             raise _error("its input has been overwritten")
         args, kwargs = prepare(arguments)
         shared.gradients.drain()
@@ -79,10 +79,6 @@ class Replay:
         ):
             tensors = trees.tensors(function(*args, **kwargs))
         return tensors, is_same_everywhere()
-
-
-def _versions(arguments: Any) -> list[int]:
-    return [version_or_zero(each) for each in trees.tensors(arguments)]
 
 
 def _error(reason: str) -> ModelError:

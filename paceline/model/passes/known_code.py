@@ -1,7 +1,6 @@
 """Tell the code whose inputs are all known from code that may read any variable of the script."""
 
 import builtins
-import contextlib
 import dis
 import functools
 import threading
@@ -11,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from paceline.model.passes.forward_wrapper import ForwardWrapper
-from paceline.model.passes.script_code import nested_code
+from paceline.model.passes.script_code import enclosed_variables, nested_code
 from paceline.utils.torch_private import forward_hooks, forward_pre_hooks
 
 KNOWN_LIBRARIES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers", "bitsandbytes", "diffusers"})
@@ -96,10 +95,7 @@ def _is_stateless(value: Any) -> bool:
 
 def _named_values(function: FunctionType) -> list[Any]:
     """Return the values of a function's global and enclosing variables, and its mutable default arguments."""
-    values = []
-    for cell in function.__closure__ or ():
-        with contextlib.suppress(ValueError):  # The variable has no value yet.
-            values.append(cell.cell_contents)
+    values = list(enclosed_variables(function).values())
     scope = function.__globals__
     if str(scope.get("__name__")).partition(".")[0] in _STATELESS:  # It may be a decorator, such as `custom_bwd`.
         return [each for each in values if callable(each)]

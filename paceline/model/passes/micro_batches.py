@@ -13,6 +13,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model import trees
+from paceline.utils.torch_private import version_or_zero
 
 
 @dataclass(eq=False)
@@ -67,6 +68,16 @@ def take_rows(batch: Any, batched: Collection[int], rows: slice) -> Any:
     """Return a micro-batch. It is a copy, because the model may change its inputs and runs on them repeatedly."""
     leaves = enumerate(trees.leaves(batch))
     return trees.with_leaves(batch, (leaf[rows].clone() if index in batched else leaf for index, leaf in leaves))
+
+
+def versions_of(batch: Any) -> list[int]:
+    """Return a value that changes with every write to one of the batch's tensors."""
+    return list(map(version_or_zero, trees.tensors(batch)))
+
+
+def batched_inputs(batch: Any, batched: Collection[int]) -> list[Any]:
+    """Return the leaves that have one row per example."""
+    return [leaf for index, leaf in enumerate(trees.leaves(batch)) if index in batched]
 
 
 def continue_backward(batch: Any, detached: Any) -> None:

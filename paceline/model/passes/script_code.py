@@ -1,5 +1,6 @@
 """Tell the script's own code and objects from those of libraries, and find the names that its functions use."""
 
+import contextlib
 import dataclasses
 import dis
 import functools
@@ -9,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from itertools import chain
 from types import CodeType, SimpleNamespace
+from typing import Any
 
 from torch import Tensor
 
@@ -32,6 +34,15 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from nested_code(constant)
+
+
+def enclosed_variables(function: Any) -> dict[str, Any]:
+    """Return the variables that a function takes from the functions around it."""
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # It has no value yet.
+            variables[name] = cell.cell_contents
+    return variables
 
 
 @functools.lru_cache(maxsize=4096)

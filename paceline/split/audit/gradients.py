@@ -18,7 +18,6 @@ import numpy as np
 import torch
 from msgspec import Struct
 from torch import Tensor, nn
-from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from paceline.errors import ModelError, PacelineError
 from paceline.model import batch_norm, trees
@@ -33,8 +32,9 @@ from paceline.model.passes.trials import (
     without_zero_weights,
 )
 from paceline.split.audit.operators import Operators
-from paceline.split.audit.sketches import Sketch, add_up, relative_distances
+from paceline.split.audit.sketches import Sketch, add_term, add_up, relative_distances
 from paceline.split.sharing import huggingface
+from paceline.split.sharing.delays import nodes_of, walk_graph
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
 from paceline.utils.torch_private import backward_hooks, disable_current_modes, post_accumulate_grad_hooks
@@ -101,15 +101,9 @@ class Recorder:
         """Record the gradients of a batch that has just been detached."""
         self.watch({f"input {index}": each for index, each in enumerate(trees.differentiable(batch))})
 
-    def shield(self, roots: Iterable[Tensor], inputs: Iterable[GradientEdge]) -> None:
-        """Keep the gradients from any other leaves between `inputs` and `roots`, such as another model's weights."""
-        pending: list[Any] = [get_gradient_edge(each).node for each in roots]
-        seen = {each.node for each in inputs}
-        while pending:
-            if (node := pending.pop()) is None or node in seen:
-                continue
-            seen.add(node)
-            pending += [each for each, _ in node.next_functions]
+    def shield(self, roots: Iterable[Tensor], inputs: Iterable[Any]) -> None:
+        """Keep the gradients from any other leaves between `roots` and the nodes `inputs`, such as another model's."""
+        for node in walk_graph(nodes_of(roots), ends=inputs):
             if (leaf := getattr(node, "variable", None)) is not None and leaf not in self._leaves:
                 self._divert(leaf, None)
 
@@ -142,8 +136,7 @@ class Recorder:
     def _take(self, name: str | None, leaf: Tensor) -> None:
         if name is not None and leaf.grad is not None:
             with disable_current_modes(), torch.autocast(leaf.device.type, enabled=False):
-                sketch = Sketch.of(leaf.grad)
-            self.sketches[name] = self.sketches[name] + sketch if name in self.sketches else sketch
+                add_term(self.sketches, name, Sketch.of(leaf.grad))
         leaf.grad = None
 
 

@@ -75,12 +75,16 @@ def _projection(dtype: torch.dtype) -> Tensor:
     return torch.from_numpy(numbers).to(dtype)
 
 
+def add_term(totals: dict[str, Sketch], name: str, term: Sketch) -> None:
+    totals[name] = totals[name] + term if name in totals else term
+
+
 def add_up(by_rank: Iterable[Sketches]) -> dict[str, Sketch]:
     """Return the sketches of the sums of the machines' terms."""
     totals: dict[str, Sketch] = {}
     for sketches in by_rank:
         for name, sketch in sketches.items():
-            totals[name] = totals[name] + sketch if name in totals else sketch
+            add_term(totals, name, sketch)
     return totals
 
 

@@ -1,13 +1,12 @@
 """Guards for the gathered copy that stands in for a sharded parameter during a call of the model."""
 
-from typing import Any
-
 import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model.dirty_tracking import Alias, aliases
 from paceline.split.shards import to_local
+from paceline.split.whole.hooks import add_hook
 from paceline.utils.torch_private import backward_hooks, version_of
 
 
@@ -26,7 +25,7 @@ class _DirectUseGuard:
 
 def forbid_direct_use(name: str, sharded: nn.Parameter) -> None:
     """Raise ModelError in a backward pass that reaches the shard instead of the gathered copy."""
-    _register_hook(sharded, _DirectUseGuard(name))
+    add_hook(sharded, Tensor.register_hook, _DirectUseGuard(name))
 
 
 def run_hooks(sharded: nn.Parameter, gradient: Tensor) -> Tensor:
@@ -39,7 +38,7 @@ def run_hooks(sharded: nn.Parameter, gradient: Tensor) -> Tensor:
 
 def inherit_hooks(gathered: Tensor, sharded: nn.Parameter) -> None:
     """Call `run_hooks` on each gradient of the gathered copy."""
-    _register_hook(gathered, lambda gradient: run_hooks(sharded, gradient))
+    add_hook(gathered, Tensor.register_hook, lambda gradient: run_hooks(sharded, gradient))
 
 
 class WriteGuard:
@@ -72,9 +71,3 @@ def dense_gradient(parameter: Tensor) -> Tensor:
     elif parameter.grad.is_sparse:
         parameter.grad = parameter.grad.to_dense()
     return to_local(parameter.grad)
-
-
-def _register_hook(parameter: Tensor, hook: Any) -> None:
-    requires_grad = parameter.requires_grad  # the script may unfreeze it later
-    parameter.requires_grad_().register_hook(hook)
-    parameter.requires_grad_(requires_grad)

@@ -5,7 +5,7 @@ It would also leave the gathered copies in `model.parameters()` after a forward 
 """
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -17,19 +17,8 @@ from paceline.split.fsdp.collectives import Collectives
 from paceline.split.fsdp.gathered import WriteGuard, dense_gradient, forbid_direct_use, run_hooks
 from paceline.split.rebinding import Slot
 from paceline.split.shards import to_local, wrap_like
+from paceline.split.whole.values import WithValues
 from paceline.utils.torch_private import own_parameters, post_accumulate_grad_hooks
-
-
-class _WithValues(torch.autograd.Function):
-    """Sends the gradient of `values` to a leaf without memory, because a graph keeps its leaves alive."""
-
-    @staticmethod
-    def forward(ctx: Any, leaf: Tensor, values: Tensor) -> Tensor:
-        return values.detach()
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        return gradients[0], None
 
 
 class OuterParameter:
@@ -94,9 +83,10 @@ class OuterParameter:
     def _differentiable(self, whole: Tensor) -> Tensor:
         if not self._sharded.requires_grad:
             return whole
+        # This leaf has no memory, because a graph keeps its leaves alive.
         leaf = whole.new_zeros(()).expand(whole.shape).requires_grad_()
         leaf.register_post_accumulate_grad_hook(self._take_gradient)
-        return _WithValues.apply(leaf, whole)
+        return WithValues.apply(leaf, whole.detach)
 
     def _wrap(self, local: Tensor) -> Tensor:
         return DTensor.from_local(local, *self._tensor_layout) if self._tensor_layout else local

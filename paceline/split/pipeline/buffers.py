@@ -14,6 +14,7 @@ from paceline.split.pipeline.plan import WHOLE_BATCHES, Plan
 from paceline.split.pipeline.probe import check_buffers
 from paceline.split.sharing.messages import Channel
 from paceline.split.sharing.placement import Placement
+from paceline.split.sharing.snapshots import load_buffers
 from paceline.utils.torch_private import non_persistent_buffers, own_buffers
 
 SMALL_ELEMENTS = 2**16
@@ -148,8 +149,5 @@ class BufferCopies:
         for owner in sorted({owners[name] for name in stale}):
             sent: dict[str, Tensor] = {name: buffers[name].detach() for name in stale if owners[name] == owner}
             received = channel.broadcast(sent, owner)
-            for name, values in received.items() if owner != channel.rank else ():
-                if (values.shape, values.dtype) == (buffers[name].shape, buffers[name].dtype):
-                    buffers[name].data.copy_(values)
-                else:  # The observers of quantization resize theirs.
-                    buffers[name].data = values
+            if owner != channel.rank:
+                load_buffers(placement.model, received)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
 from paceline.model.float32 import full_precision
-from paceline.model.passes.micro_batches import Workload, batched_choices, take_rows
+from paceline.model.passes.micro_batches import Workload, batched_choices, take_rows, versions_of
 from paceline.model.passes.model_state import ModelState
 from paceline.model.passes.script_code import is_script
 from paceline.model.passes.trials import Changes, trial_pass, undone
@@ -27,7 +27,7 @@ from paceline.split.sharing.dataflow import END, WITHOUT_STAGES, Dataflow, Sourc
 from paceline.split.sharing.interception import Interceptor, Invocation
 from paceline.split.sharing.messages import Channel, encode
 from paceline.split.sharing.placement import Placement, Unit
-from paceline.utils.torch_private import disable_current_modes, forward_hooks, version_of
+from paceline.utils.torch_private import disable_current_modes, forward_hooks
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
 
@@ -228,11 +228,11 @@ class _Trial:
         self._hooked_outputs: list[tuple[str, weakref.ref[Any]]] = []
 
     def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool, can_send: Callable[[Any], bool]) -> None:
-        versions = _versions(batch)
+        versions = versions_of(batch)
         observer = PassObserver()
         with self.flow, observer if is_loss else contextlib.nullcontext():
             result = function(batch)
-        self._is_sendable = not is_loss and _versions(batch) == versions and can_send(result)
+        self._is_sendable = not is_loss and versions_of(batch) == versions and can_send(result)
         if is_loss:
             if not isinstance(result, Tensor) or result.numel() != 1:
                 found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
@@ -355,10 +355,6 @@ class _Consensus:
         if any(reports) or len(set(positions)) > 1:
             self._is_shared = True
             raise (ModelError(*min(filter(None, reports))[1:]) if any(reports) else changed_path_error()) from error
-
-
-def _versions(batch: Any) -> list[int]:
-    return [version_of(tensor) for tensor in trees.tensors(batch) if not tensor.is_inference()]
 
 
 def changed_path_error() -> ModelError:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
-from torch.autograd.graph import get_gradient_edge
 
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
@@ -19,6 +18,7 @@ from paceline.split.pipeline.plan import Plan
 from paceline.split.pipeline.probe import SAMPLE_ROWS
 from paceline.split.pipeline.schedule import Task
 from paceline.split.pipeline.stages import StageRunner
+from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.shared_model import SharedModel
 
 Objective = Callable[[int, Tensor], Tensor]
@@ -98,9 +98,9 @@ class _Runner(StageRunner):
 
     def replay(self, batch: Any, micro_batch: int, known: list[Any], stop: int | None) -> Any:
         """Give all micro-batches one seed, so that they agree on a number that Python draws for the whole call."""
-        edges = list(map(get_gradient_edge, trees.differentiable((batch, known))))
+        inputs = nodes_of(trees.differentiable((batch, known)))
         output = super().replay(batch, 0, known, stop)
-        self._recorder.shield(trees.differentiable(output), edges)
+        self._recorder.shield(trees.differentiable(output), inputs)
         return output
 
     def _compute(self, task: Task, received: Any) -> Any:

@@ -6,14 +6,13 @@ is shared as usual, so that the same random state gives it the same dropout mask
 
 from weakref import WeakKeyDictionary
 
-import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointFunction
 
+from paceline.model.passes.kernels import is_in_custom_function
 from paceline.utils.torch_private import (
     current_autograd_node,
     custom_function_of,
-    is_forward_grad_enabled,
     is_in_backward,
     top_saved_tensors_hooks,
 )
@@ -25,8 +24,9 @@ _was_checkpointed = WeakKeyDictionary[nn.Module, bool]()
 def is_checkpointed() -> bool:
     """Return whether an activation checkpoint will repeat the current code, or is doing that without reentering."""
     hooks = top_saved_tensors_hooks(False)
-    is_in_function = not (is_forward_grad_enabled() or torch.is_inference_mode_enabled())
-    return is_in_function or (hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint")
+    return is_in_custom_function() or (
+        hooks is not None and getattr(hooks[0], "__module__", "") == "torch.utils.checkpoint"
+    )
 
 
 def note_call(module: nn.Module) -> None:

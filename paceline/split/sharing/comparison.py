@@ -56,12 +56,18 @@ def weight_norms(model: nn.Module) -> dict[str, float]:
     return {name: float(each.norm()) for name, each in weights.items() if each.dtype in (torch.float32, torch.float64)}
 
 
-def check_weights(model: nn.Module, before: dict[str, float]) -> None:
-    """Raise ModelError if every pass changes a weight further, because trials and micro-batches are further passes."""
+def find_changed_weight(model: nn.Module, before: dict[str, float]) -> str:
+    """Say so if every pass changes a weight further, because trials and micro-batches are further passes."""
     for name, norm in weight_norms(model).items():
         if abs(norm - before[name]) > WEIGHT_TOLERANCE * norm:
-            what = f"every forward pass changes parameter {name}, and a split model makes more of them than one process"
-            raise ModelError(what, "change it in the training loop instead")
+            return f"every forward pass changes parameter {name}, and a split model makes more of them than one process"
+    return ""
+
+
+def check_weights(model: nn.Module, before: dict[str, float]) -> None:
+    """Raise ModelError for what `find_changed_weight` finds."""
+    if problem := find_changed_weight(model, before):
+        raise ModelError(problem, "change it in the training loop instead")
 
 
 def compare_losses(whole: Loss, parts: Sequence[Loss], weights: Sequence[float], tolerance: float) -> None:

@@ -26,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 
 from paceline.model.passes.forward_wrapper import ForwardWrapper
 from paceline.model.passes.known_code import is_known_function, is_known_library, is_self_contained
+from paceline.model.passes.script_code import enclosed_variables
 from paceline.utils.torch_private import (
     SavedTensor,
     base_or_self,
@@ -79,7 +80,7 @@ class BackwardReads:
         self.recomputed: set[nn.Module] = set()
         safe = [*weights, *private]
         self._safe_ids = set(map(id, safe))
-        self._safe_memory = {_memory_of(each) for each in safe if _is_dense(each)}
+        self._safe_memory = {_memory_of(each) for each in safe if is_dense(each)}
         self._nodes = list(roots)
         self._visited: dict[int, object] = {}
         self._holders = defaultdict[int, dict[int, Tensor]](dict)
@@ -132,9 +133,9 @@ class BackwardReads:
         if not self._is_new(unpack) or unpack is _unchanged:
             return
         is_checkpoint = getattr(unpack, "__module__", "") == "torch.utils.checkpoint"
-        if not is_checkpoint or (frame := _enclosed(unpack).get("frame")) is None:
+        if not is_checkpoint or (frame := enclosed_variables(unpack).get("frame")) is None:
             raise _Obstacle("a hook unpacks its saved tensors")
-        variables = _enclosed(frame.recompute_fn)
+        variables = enclosed_variables(frame.recompute_fn)
         if "fn" not in variables or type(variables.get("recompute_context")).__name__ != "nullcontext":
             raise _Obstacle("an activation checkpoint has a context of its own")
         self._add_object(variables["fn"], True)
@@ -171,7 +172,7 @@ class BackwardReads:
         elif not is_known_library(value) or isinstance(value, torch.Generator):
             raise _Obstacle(f"it uses {getattr(value, '__qualname__', type(value).__name__)}")
         elif isinstance(value, FunctionType):
-            parts = _enclosed(value).values()
+            parts = enclosed_variables(value).values()
         for part in parts:
             self._add_object(part, is_for_library)
 
@@ -187,7 +188,7 @@ class BackwardReads:
         base = base_or_self(tensor)
         if id(base) in self._safe_ids:
             return 0
-        if not _is_dense(tensor):
+        if not is_dense(tensor):
             raise _Obstacle(f"it has saved a {type(tensor).__name__} with the layout {tensor.layout}")
         memory = _memory_of(tensor)
         if base.grad_fn is not None:  # The pass has computed it.
@@ -237,14 +238,19 @@ def python_parts(roots: list[Any]) -> list[Any]:
     return parts
 
 
-def walk_graph(pending: list[Any]) -> Iterator[Any]:
-    """Yield each node once. The caller may add further roots to `pending` meanwhile."""
-    seen = {None}
+def walk_graph(pending: list[Any], ends: Iterable[Any] = ()) -> Iterator[Any]:
+    """Yield each node once, but none of the `ends`. The caller may add further roots to `pending` meanwhile."""
+    seen = {None, *ends}
     while pending:
         if (node := pending.pop()) not in seen:
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
             yield node
+
+
+def nodes_of(tensors: Iterable[Tensor]) -> list[Any]:
+    """Return the nodes that get these tensors' gradients. Unlike `grad_fn`, that includes a leaf's."""
+    return [torch.autograd.graph.get_gradient_edge(each).node for each in tensors]
 
 
 def saved_slots(roots: list[Any], first_node: int) -> list[Any]:
@@ -287,25 +293,14 @@ def _unreferenced_count(is_held_by_torch: bool) -> int:
     return _count_raw(tensors, 0)
 
 
-def _is_dense(tensor: Tensor) -> bool:
-    """A subclass with its own dispatch keeps its values elsewhere, and runs Python code."""
+def is_dense(tensor: Tensor) -> bool:
+    """Return whether a tensor is strided, and no subclass that keeps its values elsewhere and runs Python code."""
     has_dispatch = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
     return tensor.layout is torch.strided and not (has_dispatch or tensor.is_nested)
 
 
 def _memory_of(tensor: Tensor) -> int:
     return int(storage_address(tensor))
-
-
-def _enclosed(function: Any) -> dict[str, Any]:
-    """Return the variables that a function takes from the functions around it."""
-    variables = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            variables[name] = cell.cell_contents
-        except ValueError:  # It has no value yet.
-            continue
-    return variables
 
 
 def _copied(tensor: Tensor) -> Tensor:

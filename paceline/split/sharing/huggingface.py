@@ -23,11 +23,15 @@ INNER_FLAGS = ("output_attentions", "output_router_logits")
 ASK_ALWAYS = "ask for them in every call, or switch them on with a bool argument of the model or in its config"
 
 
+def _configs(modules: Iterable[nn.Module]) -> list[Any]:
+    """Return the modules' configurations, each once."""
+    return list({id(config): config for each in modules if (config := vars(each).get("config")) is not None}.values())
+
+
 def configured_outputs(modules: Iterable[nn.Module]) -> Hashable:
     """Return which further outputs the modules' configurations ask for. The script may change them at any time."""
-    configs = {id(config): config for each in modules if (config := vars(each).get("config")) is not None}
     flags = ("output_hidden_states", *INNER_FLAGS)
-    return tuple(repr(getattr(config, flag, None)) for config in configs.values() for flag in flags)
+    return tuple(repr(getattr(config, flag, None)) for config in _configs(modules) for flag in flags)
 
 
 class InferredSettings:
@@ -37,8 +41,7 @@ class InferredSettings:
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
-        configs = {id(config): config for each in modules if (config := vars(each).get("config")) is not None}
-        self._tables = [vars(config) for config in configs.values() if hasattr(config, "__dict__")]
+        self._tables = [vars(config) for config in _configs(modules) if hasattr(config, "__dict__")]
         self._unset = [(index, key) for index, table in enumerate(self._tables) for key in table if table[key] is None]
 
     def spread(self, mesh: RankMesh) -> None:

@@ -448,6 +448,18 @@ class UnknownShape(Tensor, StandIn):
         return func(*args, **kwargs)
 
 
+def detached(tensor: Tensor) -> Tensor:
+    """Return a tensor without its graph. A lazy one stays as it is otherwise, so nothing waits or is joined."""
+    if isinstance(tensor, LazyTensor):
+        return LazyTensor(tensor.elements, tensor.base, tensor.device, tensor.geometry)
+    return tensor.detach()
+
+
+def is_unfetched(tensor: Tensor) -> bool:
+    """Return whether this is a large output whose values are still on another machine."""
+    return isinstance(tensor, LazyTensor) and tensor.elements.is_fetched and tensor.is_pending
+
+
 def with_values(tensor: Tensor) -> Tensor:
     """Return a tensor that any machine can use alone, with the same graph. All machines call this."""
     tensor = tensor.arrive() if isinstance(tensor, UnknownShape) else tensor

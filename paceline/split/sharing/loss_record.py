@@ -16,7 +16,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from paceline.model.passes.trials import is_auditing
-from paceline.split.sharing.lazy_tensor import LazyTensor
+from paceline.split.sharing.lazy_tensor import LazyTensor, is_unfetched
 
 SAMPLED_ELEMENTS = 4096
 PROJECTIONS = 4
@@ -93,7 +93,7 @@ class LossRecord:
         if not isinstance(tensor, LazyTensor):
             sample = _sample(tensor)
             self._samples.append(lambda: sample)
-        elif not tensor.elements.is_fetched or not tensor.is_pending:  # Otherwise its values are on another machine.
+        elif not is_unfetched(tensor):
             read = tensor.reader()
             self._samples.append(lambda: _sample(read()))
 

@@ -10,7 +10,7 @@ import functools
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple, cast
 
@@ -57,6 +57,13 @@ class Room(NamedTuple):
 def overflow_bytes(cuts: Sequence[int], room: Room) -> list[float]:
     """Return by how much each rank exceeds its memory. A negative amount is left over."""
     return sum_by_rank(room.sizes, cuts, [-free for free in room.free])
+
+
+def shortage(machines: Iterable[int], needs: Sequence[float], limits: Sequence[float]) -> tuple[Bytes, str]:
+    """Return the memory that these machines lack together, and a text with what each needs and has."""
+    triples = list(zip(machines, needs, limits, strict=True))
+    texts = [f"machine {number} needs {Bytes(need)} and has {Bytes(limit)}" for number, need, limit in triples]
+    return Bytes(sum(max(0.0, need - limit) for _, need, limit in triples)), "; ".join(texts)
 
 
 class MemoryPlan:
@@ -175,11 +182,7 @@ class MemoryPlan:
         """Raise ModelError, with the missing amount and what would help, unless these cuts fit."""
         if self.fits(placement, cuts):
             return
-        pairs = list(zip(self.needs(placement, cuts), self.limits, strict=True))
-        missing = sum(max(0.0, need - limit) for need, limit in pairs)
-        shares = "; ".join(
-            f"machine {rank} needs {Bytes(need)} and has {Bytes(limit)}" for rank, (need, limit) in enumerate(pairs)
-        )
+        missing, shares = shortage(range(len(self.limits)), self.needs(placement, cuts), self.limits)
         remedies = ["leave `cuts` out"] if has_own_cuts else []
         kept = sum(self.activations.values()) * max(self.in_flight) + sum(self.loss_bytes)
         if kept > missing:
@@ -191,9 +194,7 @@ class MemoryPlan:
         parts = (
             "weights, gradients, optimizer state and activations" if kept else "weights, gradients and optimizer state"
         )
-        raise ModelError(
-            f"the machines lack {Bytes(missing)} of memory for the {parts}: {shares}", "; or ".join(remedies)
-        )
+        raise ModelError(f"the machines lack {missing} of memory for the {parts}: {shares}", "; or ".join(remedies))
 
     def spare_bytes(self, placement: Placement) -> float:
         """Return the memory that this rank can spend on hiding the link."""

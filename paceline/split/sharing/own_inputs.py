@@ -17,7 +17,7 @@ from paceline.model.tensor_hashes import digest_of
 from paceline.split.sharing import huggingface, input_differences
 from paceline.split.sharing.calls import Call
 from paceline.split.sharing.input_differences import Inputs
-from paceline.split.sharing.lazy_tensor import LazyTensor, with_values
+from paceline.split.sharing.lazy_tensor import is_unfetched, with_values
 from paceline.split.sharing.messages import Channel
 from paceline.utils.log import notice
 
@@ -68,7 +68,8 @@ class OwnInputs:
     def are_same(self, data: Any) -> bool:
         """Return whether all ranks have the same tensors, apart from rounding."""
         mesh = self._mesh
-        tensors = [each for each in trees.dense_tensors(data) if not _is_unsent_output(each)]
+        # A large output of a shared call is the same for all ranks, and reading it would send it.
+        tensors = [each for each in trees.dense_tensors(data) if not is_unfetched(each)]
         shapes = str([tuple(each.shape) for each in tensors])
         samples = list(map(_sample, tensors))
         found = mesh.all_gather("a call that trains nothing", [shapes, *map(digest_of, samples)])
@@ -77,12 +78,7 @@ class OwnInputs:
         if any(each[0] != shapes for each in found):
             return False
         first, *others = mesh.all_gather("comparing the inputs", Inputs.summarize(samples, mesh.device), Inputs)
-        try:
-            for rank, other in enumerate(others, 1):
-                input_differences.compare(first, other, (0, rank), "")
-        except DataError:
-            return False
-        return True
+        return not any(input_differences.find_difference(first, other, "") for other in others)
 
     def for_each_rank(self, call: Call, forward: Callable[[Call], Any]) -> Any:
         """Make the call once with each rank's inputs, for a way in which no rank can compute it alone."""
@@ -113,11 +109,6 @@ class OwnInputs:
             return False
         is_validation = not module.training and self._trained_modes[module] == {True}
         return is_validation or not any(each.requires_grad for each in module.parameters())
-
-
-def _is_unsent_output(tensor: Tensor) -> bool:
-    """A large output of a shared call is the same for all ranks, and reading it would send it."""
-    return isinstance(tensor, LazyTensor) and tensor.elements.is_fetched and tensor.is_pending
 
 
 def _sample(tensor: Tensor) -> Tensor:

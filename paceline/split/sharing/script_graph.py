@@ -13,7 +13,7 @@ from paceline.errors import ScriptError
 from paceline.model import trees
 from paceline.model.passes.known_code import is_known_function
 from paceline.split.mesh import RankMesh
-from paceline.split.sharing.delays import walk_graph
+from paceline.split.sharing.delays import nodes_of, walk_graph
 from paceline.split.sharing.lazy_tensor import LazyTensor, with_values
 from paceline.split.whole import reach
 from paceline.utils.torch_private import (
@@ -96,7 +96,7 @@ class Collector:
             roots = list(map(call.replay(options["create_graph"]).__getitem__, gradients))
             with torch.set_grad_enabled(options["create_graph"]):
                 terms = reach.grad(roots, inputs, **options | {"grad_outputs": given})
-                found = [a if b is None else b if a is None else a + b for a, b in zip(found, terms, strict=True)]
+                found = list(map(reach.add_terms, found, terms, strict=True))
         return found
 
     def _of_current_task(self, way: str) -> Collected:
@@ -140,9 +140,9 @@ def attach(
 
 def is_attached(tensor: Tensor, arguments: Any) -> bool:
     """Return whether nothing but the machines' work lies between `arguments` and a tensor."""
-    if (node := tensor.grad_fn) is None or custom_function_of(node) is not _SharedBackward:
+    if (node := tensor.grad_fn) is None or custom_function_of(node) is not SharedBackward:
         return False
-    inputs = [torch.autograd.graph.get_gradient_edge(each).node for each in trees.differentiable(arguments)]
+    inputs = nodes_of(trees.differentiable(arguments))
     return all(each in inputs for each, _ in node.next_functions[1:])
 
 
@@ -168,8 +168,7 @@ def check_two_graphs(outputs: Sequence[Tensor], inputs: Sequence[Tensor], mesh: 
         outputs: Those of the repeated pass, whose graph ends at its `inputs`.
         has_hooks: Whether that pass has registered any.
     """
-    outside = set(walk_graph([each.grad_fn for each in inputs]))
-    nodes = [node for node in walk_graph([each.grad_fn for each in outputs]) if node not in outside]
+    nodes = walk_graph([each.grad_fn for each in outputs], ends=walk_graph([each.grad_fn for each in inputs]))
     functions = list(filter(None, map(custom_function_of, nodes)))
     names = [f"{each.__name__}.backward" for each in functions if not is_known_function(each)]
     if name := "a gradient hook" if has_hooks else min(names, default=""):
@@ -189,10 +188,12 @@ def _check_plain_backward(way: str) -> None:
 
 
 def _attached(backward: Backward, makers: Sequence[Callable[[], Tensor]], *inputs: Tensor) -> Sequence[Tensor]:
-    return _SharedBackward.apply(backward, makers, *inputs) if makers else ()
+    return SharedBackward.apply(backward, makers, *inputs) if makers else ()
 
 
-class _SharedBackward(torch.autograd.Function):
+class SharedBackward(torch.autograd.Function):
+    """Returns what `makers` create. Its `backward` gets their gradients, and returns those of the `inputs`."""
+
     @staticmethod
     def forward(ctx: Any, backward: Backward, makers: Any, anchor: Tensor, *inputs: Tensor) -> tuple[Tensor, ...]:
         ctx.run_backward = backward

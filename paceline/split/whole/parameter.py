@@ -20,10 +20,10 @@ from paceline.model.tensor_bytes import is_own_hook
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.shards import ParameterShard, to_local
 from paceline.split.whole import reach
-from paceline.split.whole.hooks import ScriptHook
+from paceline.split.whole.hooks import ScriptHook, add_hook
 from paceline.split.whole.scope import is_using_shards, using_shards
 from paceline.split.whole.tensor import BEFORE_PREPARE, WholeTensor
-from paceline.split.whole.values import SplitValues
+from paceline.split.whole.values import SplitValues, WithValues
 from paceline.utils.torch_private import (
     DisableTorchFunctionSubclass,
     TensorBase,
@@ -94,7 +94,7 @@ class Binding:
                 self.hook_accumulation(hook)
         after_accumulation.clear()
         self.close()
-        _register(handle, Tensor.register_post_accumulate_grad_hook, self._take_gradient)
+        add_hook(handle, Tensor.register_post_accumulate_grad_hook, self._take_gradient)
 
     @property
     def model_shards(self) -> list[ParameterShard]:
@@ -255,7 +255,7 @@ class Binding:
         if not is_recorded:
             return WholeTensor(self.values)
         with plainly():
-            return _Differentiable.apply(Tensor.requires_grad_(shard.handle), self.values)
+            return WithValues.apply(Tensor.requires_grad_(shard.handle), lambda: WholeTensor(self.values))
 
     def hook_shard(self, hook: Callable[[Tensor], Any]) -> tuple[RemovableHandle, Callable[[Tensor], Any]]:
         """Call a gradient hook of the script for the gradients that the model's own layers compute.
@@ -265,14 +265,14 @@ class Binding:
         """
         self.shard.mesh.backlog.drain()  # The hook must not see earlier passes.
         on_gradient = ScriptHook(functools.partial(self._gradients.on_whole_gradient, self.shard, hook))
-        return _register(self.shard.parameter, Tensor.register_hook, on_gradient), on_gradient.along(hook)
+        return add_hook(self.shard.parameter, Tensor.register_hook, on_gradient), on_gradient.along(hook)
 
     def hook_accumulation(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         """Call a hook of the script whenever the shard's gradient has grown."""
         shard = self.shard
         shard.mesh.backlog.drain()
         on_gradient = ScriptHook(lambda _: hook(shard.handle))
-        return _register(shard.parameter, Tensor.register_post_accumulate_grad_hook, on_gradient)
+        return add_hook(shard.parameter, Tensor.register_post_accumulate_grad_hook, on_gradient)
 
     def _take_gradient(self, handle: Tensor) -> None:
         """Add the gradient of a use outside the model's layers, such as a penalty, to the shard's."""
@@ -296,18 +296,6 @@ class Binding:
         with contextlib.nullcontext() if shard.mesh.parallel.pipeline == 1 else using_shards():
             for hook in list((post_accumulate_grad_hooks(shard.parameter) or {}).values()):
                 hook(shard.parameter)
-
-
-class _Differentiable(torch.autograd.Function):
-    """Makes the script's object the leaf behind a `WholeTensor`."""
-
-    @staticmethod
-    def forward(ctx: Any, handle: Tensor, values: SplitValues) -> Tensor:
-        return WholeTensor(values)
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        return gradients[0], None
 
 
 class WholeGradient(WholeTensor):
@@ -420,7 +408,7 @@ class WholeParameter(nn.Parameter, StandIn):
 
     def register_hook(self, hook: Callable[[Tensor], Any]) -> RemovableHandle:
         handle, for_other_uses = self.binding.hook_shard(hook)
-        own: Any = _register(self, Tensor.register_hook, for_other_uses).hooks_dict_ref()
+        own: Any = add_hook(self, Tensor.register_hook, for_other_uses).hooks_dict_ref()
         own[handle.id] = own.pop(next(reversed(own)))
         handle.extra_dict_ref = (weakref.ref(own),)
         return handle
@@ -476,18 +464,6 @@ _EXPORTS = frozenset(
 """Methods that bypass the dispatcher, and that `WholeTensor` therefore overrides."""
 
 
-def _register(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Callable[..., Any]) -> Any:
-    """Register a hook even on a frozen parameter, which the script may thaw. Integers never have a gradient."""
-    with plainly():
-        if not (tensor.is_floating_point() or tensor.is_complex()):
-            return None
-        requires_grad = tensor.requires_grad
-        tensor.requires_grad_()
-        handle = register(tensor, hook)
-        tensor.requires_grad_(requires_grad)
-        return handle
-
-
 def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | None, ...]:
     """`torch.autograd.grad` for inputs that include the script's parameters, which the model's graph lacks."""
     shards = {index: each.binding.shard for index, each in enumerate(inputs) if isinstance(each, WholeParameter)}
@@ -506,7 +482,7 @@ def _differentiate(outputs: Any, inputs: Any, **options: Any) -> tuple[Tensor | 
     for (index, shard), direct in zip(shards.items(), found[len(leaves) :], strict=True):
         if (own := found[index]) is not None and not shard.is_replicated:
             own = SplitValues(f"the gradient of {shard.name}", shard, to_local(own)).gather()
-        found[index] = direct if own is None else own if direct is None else own + direct
+        found[index] = reach.add_terms(own, direct)
     return tuple(found[: len(leaves)])
 
 

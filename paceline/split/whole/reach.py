@@ -94,6 +94,11 @@ def grad(outputs: Any, inputs: Sequence[Any], **options: Any) -> list[Tensor | N
         return [torch.zeros_like(leaf) if each is None else each for leaf, each in zip(inputs, found, strict=True)]
 
 
+def add_terms(one: Tensor | None, other: Tensor | None) -> Tensor | None:
+    """Add two terms of a gradient, either of which may be missing."""
+    return one if other is None else other if one is None else one + other
+
+
 def _edges(inputs: Collection[Any]) -> Any:
     """Hide the stand-ins from PyTorch, which would call them again.
 

@@ -15,6 +15,8 @@ import torch
 from torch import Tensor
 
 from paceline.errors import ModelError
+from paceline.model.passes import kernels
+from paceline.model.passes.trials import written_tensors
 from paceline.model.stand_in import StandIn
 from paceline.split.region import Region
 from paceline.split.shards import TensorShard
@@ -166,7 +168,7 @@ def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
             )
         if torch.Tag.inplace_view in func.tags:
             raise ModelError(f"{name}() would change the shape or the memory of {first.source.name}", BEFORE_PREPARE)
-        if name.endswith("_like") or name.startswith("new_"):
+        if kernels.reads_only_shape(name):
             return _create(func, first, args[1:], kwargs)
     for each in () if is_using_shards() else tree_leaves((args, kwargs)):
         if isinstance(each, WholeTensor) and _is_staged_weight(each):
@@ -184,8 +186,7 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     is_reduction = isinstance(args[0], WholeTensor) and func in _REDUCTIONS
     if is_reduction and (result := _reduce_shards(func, args[0], args[1:], kwargs)) is not None:
         return result
-    given = dict(zip((each.name for each in schema_of(func).arguments), args, strict=False)) | kwargs
-    written = tree_leaves([given.get(each.name) for each in schema_of(func).arguments if each.is_write])
+    written = written_tensors(func, args, kwargs)
     targets = [each for each in written if isinstance(each, WholeTensor)]
     for target in targets:
         target.source.layout.mesh.backlog.drain()

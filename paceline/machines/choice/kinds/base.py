@@ -120,7 +120,7 @@ class WayKind[Runner: WayRunner](ABC):
 
     def load(self, profile: Profile, way: Way, needed: Sequence[float]) -> float:
         """Return the largest share of a machine's memory that is needed, or of its `max_rows` if a pass has more."""
-        machines = [profile.machines[rank] for rank in way.ranks]
+        machines = profile.machines_of(way)
         by_rows = max(rows / each.max_rows for rows, each in zip(self.pass_rows(profile, way), machines, strict=True))
         by_bytes = max(need / each.memory_bytes for need, each in zip(needed, machines, strict=True))
         return max(by_rows, by_bytes) if by_rows > 1 else by_bytes

@@ -44,7 +44,7 @@ class Divided(WayKind[DividedBatch]):
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
         rows = self.own_rows(profile, way)
         counts = [min(way.micro_batches, each) for each in rows]
-        machines = [profile.machines[rank] for rank in way.ranks]
+        machines = profile.machines_of(way)
         cost = profile.division if self.divides_rows else DivisionCost()
         whole_s = [
             _part_s(each, cost, own, profile.rows, count)
@@ -109,7 +109,7 @@ def _part_s(machine: Machine, cost: DivisionCost, rows: int, all_rows: int, coun
 
 def _shares(profile: Profile, way: Way) -> tuple[int, ...]:
     """Give each machine one row, and each further row to the machine that has room and would finish it first."""
-    machines = [profile.machines[rank] for rank in way.ranks]
+    machines = profile.machines_of(way)
     shares = [1] * len(way.ranks)
 
     @functools.cache

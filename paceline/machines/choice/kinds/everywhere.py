@@ -37,7 +37,7 @@ class Everywhere(WayKind[WholeCalls]):
         return []
 
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
-        busy_s = [profile.passes_per_sum * profile.machines[rank].pass_s(profile.rows) for rank in way.ranks]
+        busy_s = [profile.passes_per_sum * profile.pass_s(rank) for rank in way.ranks]
         return max(busy_s), busy_s
 
     def build(self, setting: Setting) -> WholeCalls:

@@ -73,7 +73,7 @@ class Pipelined(WayKind[Pipeline]):
 
     def _pipelines(self, profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
         finest = 1 if MICRO_BATCHES in profile.obstacles else profile.rows
-        if profile.is_outline and profile.machines[0].pass_s(profile.rows) < timing.SHORT_PASS_S:
+        if profile.is_outline and profile.pass_s(0) < timing.SHORT_PASS_S:
             finest = 1
         most = min(finest, MAX_MICRO_BATCHES_PER_STAGE * len(ranks))
         blocks = [[layer for layer in profile.layers if layer.place == block] for block in range(profile.blocks)]
@@ -91,7 +91,7 @@ class Pipelined(WayKind[Pipeline]):
         def cost(layers: Sequence[Layer]) -> float:
             return sum(layer.forward + timing.backward_share(layer, way.recomputes) for layer in layers)
 
-        machines = [profile.machines[rank] for rank in way.ranks]
+        machines = profile.machines_of(way)
         last = len(way.ranks) - 1
         ends = [
             [each for each in profile.layers if each.place == {0: FIRST, last: LAST}.get(i)] for i in range(last + 1)
@@ -249,7 +249,7 @@ def _check_blocks(shared: SharedModel, work: Workload) -> None:
 
 
 def _is_faster(profile: Profile, rank: int) -> bool:
-    own_s, leader_s = (profile.machines[each].pass_s(profile.rows) for each in (rank, 0))
+    own_s, leader_s = (profile.pass_s(each) for each in (rank, 0))
     return own_s < (1 - 2 * MIN_GAIN) * leader_s
 
 

@@ -26,7 +26,7 @@ class Turns(WayKind[PassesInTurn]):
         return [_turns(profile, ranks) for ranks in groups if len(ranks) <= profile.passes_per_sum]
 
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
-        whole_s = [profile.machines[rank].pass_s(profile.rows) for rank in way.ranks]
+        whole_s = [profile.pass_s(rank) for rank in way.ranks]
         work = timing.relative_work(profile, way)
         sending_s = timing.sending_s(profile, way)
         passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
@@ -59,7 +59,7 @@ def _turns(profile: Profile, ranks: tuple[int, ...]) -> Iterator[Way]:
 
     The last one may just as well go to another machine, which leaves the slower one time to send its gradients.
     """
-    passes_s = [profile.machines[rank].pass_s(profile.rows) for rank in ranks]
+    passes_s = [profile.pass_s(rank) for rank in ranks]
     shares = [1] * len(ranks)
     options = [tuple(shares)]
     for _ in range(round(profile.passes_per_sum) - len(ranks)):
