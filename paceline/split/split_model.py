@@ -241,9 +241,10 @@ class SplitModel:
         mesh = self.mesh
         uses_int8 = job.codec == "int8"
         is_unscaled = job.precision != "fp16"
-        pipeline = Pipeline(self.model, blocks, mesh, mesh.parallel, self.memory, uses_int8, may_defer=is_unscaled)
+        shared = SharedModel(self.model, blocks, mesh, mesh.parallel, uses_int8)
+        pipeline = Pipeline.as_only_way(shared, mesh.parallel, self.memory, may_defer=is_unscaled)
         pipeline.enable_balancing(self._update_regions)
-        return pipeline.shared
+        return shared
 
     def _is_between_passes(self) -> bool:
         """Return whether the script is outside the model's calls, in code that all ranks of those calls run."""

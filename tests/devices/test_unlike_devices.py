@@ -17,6 +17,7 @@ from paceline.model.passes.micro_batches import Workload
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.pipeline import Pipeline
 from paceline.split.sharing import common_draws, randomness
+from paceline.split.sharing.shared_model import SharedModel
 from tests.devices import fake_device
 
 CPU, DEVICE = torch.device("cpu"), torch.device("fake", 0)
@@ -30,7 +31,7 @@ def trial(way, loss_of):
     work = Workload(loss_fn, x, is_loss=True, parts=[slice(0, 2), slice(2, 4)])
     if way == "divided":
         return find_division(model, work, mesh)
-    return Pipeline(model, list(model), mesh, Parallel())._probe.plan(work)
+    return Pipeline.as_only_way(SharedModel(model, list(model), mesh, Parallel()), Parallel(), None)._probe.plan(work)
 
 
 @pytest.mark.parametrize("way", ["divided", "pipeline"])

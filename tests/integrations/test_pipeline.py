@@ -136,7 +136,7 @@ def test_router_losses_and_training_caches_raise(run_ranks):
         with pytest.raises(ModelError, match="output_router_logits"):
             model(**batch, output_router_logits=True)
         with pytest.raises(ModelError, match="hook"):
-            pipeline.backward(lambda micro: model(**micro, output_router_logits=True).loss, batch)
+            pipeline.shared.backward(lambda micro: model(**micro, output_router_logits=True).loss, batch)
         cache = model(**batch).past_key_values
         with pytest.raises(ModelError, match="key-value cache"), torch.no_grad():
             model(batch["input_ids"][:, :1], past_key_values=cache)

@@ -91,7 +91,7 @@ def test_a_split_model_that_was_loaded_in_bf16(kind: str, family: str, is_lora: 
             split = SplitModel(model, [optimizer], mesh, paceline.Job(precision="bf16", recompute=2), lambda: 1.0)
         for step in range(2):
             if step and mesh is not None and split.pipeline is not None:
-                split.pipeline.backward(lambda ids: model(ids, labels=ids).loss, IDS)
+                split.pipeline.shared.backward(lambda ids: model(ids, labels=ids).loss, IDS)
             else:
                 model(IDS, labels=IDS).loss.backward()
             if mesh is not None:

@@ -18,6 +18,7 @@ from paceline.split.pipeline.weight_gradients import WeightGradients
 from paceline.split.sharing import deliveries
 from paceline.split.sharing.memory import MemoryPlan
 from paceline.split.sharing.messages import BLOCK, quantize
+from paceline.split.sharing.shared_model import SharedModel
 from tests.machines import script
 from tests.split.pipeline.models import WIDTH, Block, Net, square, vectors
 from tests.support import ranks
@@ -44,10 +45,10 @@ def test_timing_does_not_change_a_bit(explicit):
             model, ids = language_model()
             pipeline = split(model, mesh, micro_batches=8)
             if explicit:
-                pipeline.backward(lambda micro, model=model: model(micro).loss, ids)
+                pipeline.shared.backward(lambda micro, model=model: model(micro).loss, ids)
             else:
                 model(ids).loss.backward()
-            pipeline.finish_gradients()
+            pipeline.shared.finish_gradients()
             found.append(gradients(model))
         for other in found[1:]:
             torch.testing.assert_close(other, found[0], atol=0, rtol=0)
@@ -61,7 +62,7 @@ def test_the_unchanged_loop_sends_no_logits_and_waits_for_one_control_message():
         pipeline, sent = split(model, mesh), []
         for step in (
             lambda: model(ids).loss.backward(),
-            lambda: pipeline.backward(lambda x: model(x).loss, ids),
+            lambda: pipeline.shared.backward(lambda x: model(x).loss, ids),
         ):
             step()
             before, waits = mesh.links.sent_bytes, mesh.waits
@@ -150,7 +151,7 @@ def test_weight_gradients_are_deferred_only_where_that_is_exact(block, change, i
         pipeline = split(model, mesh)
         for each in model, reference:
             square(each, x).backward()
-        pipeline.finish_gradients()
+        pipeline.shared.finish_gradients()
         own = gradients(model)
         torch.testing.assert_close(own, {name: gradients(reference)[name] for name in own}, atol=1e-12, rtol=0)
         assert sum("blocks" in name for name in own) == 4
@@ -171,9 +172,10 @@ def test_a_tied_embedding_and_head_defer_their_gradients_too(monkeypatch):
         ends = nn.Embedding(50, WIDTH), nn.Linear(WIDTH, 50, bias=False)
         ends[1].weight = weight = ends[0].weight
         model = nn.Sequential(ends[0], nn.Tanh(), nn.LayerNorm(WIDTH), ends[1])
-        pipeline = Pipeline(model, list(model), mesh, Parallel(pipeline=2, cuts=(2,), micro_batches=1))
+        parallel = Parallel(pipeline=2, cuts=(2,), micro_batches=1)
+        pipeline = Pipeline.as_only_way(SharedModel(model, list(model), mesh, parallel), parallel, None)
         model(torch.arange(8).view(2, 4)).sum().backward()
-        pipeline.finish_gradients()
+        pipeline.shared.finish_gradients()
         return sorted(name for name, each in deferred.items() if each is weight)
 
     spy("add_lookup"), spy("add_product")
@@ -223,7 +225,7 @@ def split_within(mesh, limits_in_blocks, rows=6, **settings):
     pipeline = split(model, mesh, MemoryPlan(model, [torch.optim.Adam(model.parameters())], {}, mesh), **settings)
     pipeline.enable_balancing(lambda: None)
     model(torch.ones(rows, 128)).sum().backward()
-    return pipeline.cuts
+    return pipeline.shared.placement.cuts
 
 
 def test_a_small_machine_gets_few_blocks():

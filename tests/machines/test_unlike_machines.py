@@ -145,7 +145,7 @@ def test_all_stages_of_a_pipeline_see_one_noise(loss_of):
         for block in model.blocks:
             nn.init.eye_(block.weight), nn.init.zeros_(block.bias)
         pipeline = split(model, mesh, cuts=(1,))
-        run_pass = functools.partial(pipeline.backward, functools.partial(loss_of, model), torch.zeros(6, 4))
+        run_pass = functools.partial(pipeline.shared.backward, functools.partial(loss_of, model), torch.zeros(6, 4))
         with drawing_alike(mesh):
             common = float(run_pass())
         return common, float(run_pass())
@@ -331,7 +331,9 @@ def test_a_divided_batch_in_bfloat16_needs_the_weights_that_its_mean_counts():
 def test_a_pipeline_in_bfloat16_needs_them_too(links):
     def run(mesh):
         whole = copy.deepcopy(model := tagger())
-        backward = functools.partial(split(model, mesh).backward, functools.partial(token_loss, model), (IDS, LABELS))
+        backward = functools.partial(
+            split(model, mesh).shared.backward, functools.partial(token_loss, model), (IDS, LABELS)
+        )
         with pytest.raises(ModelError, match="takes a mean over"):
             backward()
         torch.testing.assert_close(backward(count_tokens), token_loss(whole, (IDS, LABELS)), rtol=1e-3, atol=0)

@@ -90,7 +90,7 @@ class Trial:
         own = ids.tensor_split(self.mesh.parallel.fsdp)[self.mesh.index("fsdp")]
         self.weight, own = len(own), own if len(own) else ids
         if one_f_one_b:
-            self.split.pipeline.backward(lambda part: self.loss(self.model, part), own, None, None)
+            self.split.pipeline.shared.backward(lambda part: self.loss(self.model, part), own, None, None)
         else:
             self.loss(self.model, own).backward()
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from paceline.model.passes.blocks import find_block_lists
 from paceline.split.mesh import RankMesh
 from paceline.split.pipeline import Pipeline
+from paceline.split.sharing.shared_model import SharedModel
 
 VOCABULARY = 37
 
@@ -18,7 +19,7 @@ VOCABULARY = 37
 def split(model: nn.Module, mesh: RankMesh, memory: Any = None, uses_int8: bool = False, **settings: Any) -> Pipeline:
     parallel = dataclasses.replace(mesh.parallel, **{"micro_batches": 3} | settings)
     blocks = [block for each in find_block_lists(model, parallel.blocks) for block in each.values()]
-    return Pipeline(model, blocks, mesh, parallel, memory, uses_int8)
+    return Pipeline.as_only_way(SharedModel(model, blocks, mesh, parallel, uses_int8), parallel, memory)
 
 
 def token_batches(steps: int) -> Iterator[dict[str, Tensor]]:
@@ -43,7 +44,7 @@ def assert_trains_alike(
     prepare: Callable[[Pipeline], None] = lambda pipeline: None,
     **settings: Any,
 ) -> Pipeline:
-    """Compare losses and weights after each step. `explicit` uses `Pipeline.backward`."""
+    """Compare losses and weights after each step. `explicit` uses `SharedModel.backward`."""
     model, reference = copy.deepcopy(model), copy.deepcopy(model)
     optimizers = [torch.optim.SGD(each.parameters(), lr=0.05, momentum=0.5) for each in (model, reference)]
     pipeline = split(model, mesh, **settings)
@@ -51,15 +52,15 @@ def assert_trains_alike(
     for batch in batches:
         (expected := loss_of(reference, batch)).backward()
         if explicit:
-            loss = pipeline.backward(lambda micro: loss_of(model, micro), batch, weight)
+            loss = pipeline.shared.backward(lambda micro: loss_of(model, micro), batch, weight)
         else:
             (loss := loss_of(model, batch)).backward()
-        pipeline.finish_gradients()
+        pipeline.shared.finish_gradients()
         torch.testing.assert_close(loss, expected, atol=tolerance, rtol=10 * tolerance)
         for optimizer in optimizers:
             optimizer.step()
         for (name, own), whole in zip(model.named_parameters(), reference.parameters(), strict=True):
-            if mesh.index("pipeline") in pipeline.holders(name):
+            if mesh.index("pipeline") in pipeline.shared.placement.holders(name):
                 assert (own.grad is None) == (whole.grad is None), name
                 assert (own - whole).abs().max() <= tolerance, name
             else:

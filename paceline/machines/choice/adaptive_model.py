@@ -99,16 +99,16 @@ class AdaptiveModel(WayRunner):
         self._steps = 0
         self._is_between_steps = True
         """Whether no training pass has begun since the last step."""
-        self._side_calls = SideCalls(mesh, shared)
+        self._side_calls = SideCalls(shared)
         """Times the calls that train nothing, such as an evaluation's or a teacher's."""
         self._repeated_draws = RepeatedDraws(mesh.device)
         """Notices a *cached loss*, which calls the model without gradients, and then again with the same dropout."""
         self.frozen = FrozenModels(shared, self._side_calls, job.seed)
-        profiler = Profiler(shared.placement, shared.interceptor, mesh, memory, optimizers)
+        profiler = Profiler(shared, memory, optimizers)
         shared.route_to(self)  # From now on, the script's calls arrive at `forward` and `run_loss`.
         setting = Setting(shared=shared, job=job, memory=memory, on_body=self._before_shared_pass)
         self.arrangement = Arrangement(setting, self.frozen)
-        self._clock = StepClock(shared, mesh)
+        self._clock = StepClock(shared)
         self.arrangement.on_adopted = self._clock.restart
         self._memory_watch = MemoryWatch(mesh, memory)
         """Notices if a real pass runs out of memory. `add_guards` installs its hooks on the model."""

@@ -16,7 +16,6 @@ from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.recompute import choose_blocks, recompute_blocks
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.pipeline.stage_assignment import assign_by_memory
 from paceline.split.sharing.memory import MARGINS
 from paceline.split.sharing.messages import LinkChannel
@@ -50,10 +49,9 @@ class Arrangement:
     def __init__(self, setting: Setting, frozen: FrozenModels) -> None:
         shared = setting.shared
         parallel = setting.job.parallel
-        assert isinstance(shared.mesh, LinkMesh)
         self._setting = setting
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._placement = shared.placement
         self._memory = setting.memory
         self.frozen = frozen

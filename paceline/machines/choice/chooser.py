@@ -4,7 +4,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,12 +18,12 @@ from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.links import measure_links
 from paceline.machines.choice.measurement import with_links
 from paceline.machines.choice.memory_watch import MemoryWatch
+from paceline.machines.choice.step_profiles import StepProfiles
 from paceline.machines.choice.step_watch import StepTimes, StepWatch
 from paceline.machines.choice.ways import (
     STAGES,
     Prediction,
     Profile,
-    SideCall,
     Way,
 )
 from paceline.machines.divided.cost import DivisionCost
@@ -49,24 +49,6 @@ FAILED_CHECK = "a check has failed earlier in this run"
 FAILED_CHECK_FIX = "correct the cause that the run folder's failed_checks.json names, and start a new run"
 
 Ranking = Callable[[Profile], list[Prediction]]
-
-
-class Measurable(Protocol):
-    """The model's side. All ranks make each call together."""
-
-    def outline(self, work: Workload) -> Profile:
-        """Return a profile without running the model."""
-
-    def start_unmeasured(self, work: Workload) -> Profile | None:
-        """Return the outline if training may start without trial passes."""
-
-    def whole_passes(self) -> list[list[real_steps.PassTime]]:
-        """Return by rank the times of the passes that every machine has computed."""
-
-    def measure(self, work: Workload, is_fresh: bool) -> Profile:
-        """Raise ModelError if the model fails in trial passes."""
-
-    def side_calls(self) -> list[SideCall]: ...
 
 
 class _Review(NamedTuple):
@@ -96,7 +78,7 @@ class Chooser:
 
     def __init__(
         self,
-        model: Measurable,
+        model: StepProfiles,
         arrangement: Arrangement,
         mesh: LinkMesh,
         memory: MemoryWatch,

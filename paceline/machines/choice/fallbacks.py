@@ -22,7 +22,6 @@ from paceline.machines.choice.differentiation import DIFFERENTIATES, RULED_OUT, 
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.passes.micro_batches import Workload
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.memory import MARGINS, MemoryPlan
 from paceline.split.sharing.shared_model import SharedModel
 
@@ -44,10 +43,9 @@ class Fallbacks:
         memory: MemoryPlan,
         get_chooser: Callable[[], Chooser | None],
     ) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
         self.recomputations = Recomputations(shared, self._on_unusual_backward)
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._arrangement = arrangement
         self._memory = memory
         self._get_chooser = get_chooser

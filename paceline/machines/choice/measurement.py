@@ -4,7 +4,7 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -38,12 +38,12 @@ from paceline.model.allocator import trim_heap
 from paceline.model.out_of_memory import REMEDIES, is_out_of_memory
 from paceline.model.passes.micro_batches import Workload, batched_choices, count_rows, take_rows
 from paceline.model.passes.trials import read_clock, trial_pass, undone
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import comparison, randomness, saved_tensors
 from paceline.split.sharing.dataflow import Dataflow
-from paceline.split.sharing.interception import Interceptor, Invocation
+from paceline.split.sharing.interception import Invocation
 from paceline.split.sharing.memory import MARGINS, MemoryPlan, trial_optimizer
-from paceline.split.sharing.placement import Placement, Unit
+from paceline.split.sharing.placement import Unit
+from paceline.split.sharing.shared_model import SharedModel
 from paceline.utils.torch_private import backward_hooks
 
 BUDGET_S = 5.0
@@ -123,17 +123,10 @@ def _mean_shares(fastest: Profile, equals: Sequence[Profile]) -> list[Layer]:
 class Profiler:
     """Runs the whole model on every machine, one unit at a time, so that it need not fit in memory."""
 
-    def __init__(
-        self,
-        placement: Placement,
-        interceptor: Interceptor,
-        mesh: LinkMesh,
-        memory: MemoryPlan,
-        optimizers: Sequence[Optimizer],
-    ) -> None:
-        self._placement = placement
-        self._interceptor = interceptor
-        self._mesh = mesh
+    def __init__(self, shared: SharedModel, memory: MemoryPlan, optimizers: Sequence[Optimizer]) -> None:
+        self._shared = shared
+        self._placement = shared.placement
+        self._mesh = shared.link_mesh
         self._memory = memory
         self._optimizers = optimizers
         self._max_rows = math.inf
@@ -284,10 +277,9 @@ class Profiler:
 
         def run_unit(invocation: Invocation) -> Any:
             called.add(invocation.unit)
-            with placement.borrowed(invocation.unit, device):
-                return invocation.compute()
+            return invocation.compute()
 
-        with trial_pass(placement.model, device), self._interceptor.routed_to(run_unit), Dataflow({}, RARE_DRAW):
+        with trial_pass(placement.model, device), self._shared.borrowing(run_unit), Dataflow({}, RARE_DRAW):
             work.function(_part(work, first.batched, first.rows))
         return not called.issuperset(placement.blocks)
 
@@ -336,7 +328,7 @@ class Profiler:
             trial_pass(model, device, carries_over, is_timed) as trial.changes,
             randomness.own_draws(device),
             _without_hooks(model),
-            self._interceptor.routed_to(trial),
+            self._shared.interceptor.routed_to(trial),
             torch.enable_grad(),
         ):
             has_hooks = counts_bytes and not saved_tensors.are_hooks_refused()
@@ -352,7 +344,7 @@ class Profiler:
         timed = timed if timed.units == sized.units else sized
         held, trained = self._memory.bytes_by_unit(placement)
         layers = []
-        for unit, size, times in zip([*sized.units, None], sized.layers(), timed.layers(), strict=True):
+        for unit, size, times in zip([*sized.units, None], sized.layers, timed.layers, strict=True):
             forward = times.forward / timed.total_s
             backward = times.backward / timed.total_s
             layer = Layer(self._place(unit), forward, backward, held.pop(unit, 0.0), trained.pop(unit, 0.0))
@@ -438,14 +430,10 @@ def _need_for_whole_batch(model: nn.Module, trial: TimedPass, rows: int) -> str:
     return "the model failed on a part of the batch" if rows > 1 and not trial.batched else ""
 
 
-@contextlib.contextmanager
-def _without_hooks(model: nn.Module) -> Iterator[None]:
-    """Keep the script's gradient hooks, and paceline's, from seeing a trial."""
-    tables = [(hooks, dict(hooks)) for each in model.parameters() if (hooks := backward_hooks(each))]
-    for hooks, _ in tables:
+def _without_hooks(model: nn.Module) -> contextlib.ExitStack:
+    """Keep the script's gradient hooks, and paceline's, from seeing a trial until the returned scope ends."""
+    scope = contextlib.ExitStack()
+    for hooks in filter(None, map(backward_hooks, model.parameters())):
+        scope.callback(hooks.update, dict(hooks))
         hooks.clear()
-    try:
-        yield
-    finally:
-        for hooks, saved in tables:
-            hooks.update(saved)
+    return scope

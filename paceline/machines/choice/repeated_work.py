@@ -16,7 +16,6 @@ from paceline.job import Job
 from paceline.machines.choice.adaptive_model import AdaptiveModel
 from paceline.machines.choice.ways import Profile
 from paceline.model.passes.trials import read_clock
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.shared_model import SharedModel
 
 logger = logging.getLogger(__name__)
@@ -64,8 +63,7 @@ class RepeatedWork:
         fits_whole: bool,
         on_event: Callable[..., object],
     ) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._shared = shared
         self._adaptive = adaptive
         self._job = job

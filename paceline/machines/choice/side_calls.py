@@ -13,7 +13,6 @@ from paceline.machines.choice.ways import SideCall
 from paceline.model import trees
 from paceline.model.passes.micro_batches import count_rows
 from paceline.model.passes.trials import read_clock
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import randomness
 from paceline.split.sharing.lazy_tensor import UnknownShape
 from paceline.split.sharing.resumable import Resumable, then
@@ -40,8 +39,9 @@ class _Record:
 class SideCalls:
     """Each machine times its real calls. They communicate only in `gather`."""
 
-    def __init__(self, mesh: LinkMesh, shared: SharedModel) -> None:
-        self._mesh, self._gradients = mesh, shared.gradients
+    def __init__(self, shared: SharedModel) -> None:
+        self._mesh = shared.link_mesh
+        self._gradients = shared.gradients
         self._blocks = {unit.module for unit in shared.placement.blocks}
         self._records: dict[str, _Record] = {}
         self._steps = deque[Counter[str]](maxlen=COUNTED_STEPS)

@@ -5,7 +5,6 @@ import time
 from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_watch import StepTimes
 from paceline.model.passes.trials import read_clock
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.shared_model import SharedModel
 
 
@@ -16,11 +15,11 @@ class StepClock:
         whole_passes: The passes that this machine has computed whole, while the machines had not chosen yet.
     """
 
-    def __init__(self, shared: SharedModel, mesh: LinkMesh) -> None:
+    def __init__(self, shared: SharedModel) -> None:
         self.whole_passes: list[PassTime] = []
         self._gradients = shared.gradients
         self._deliveries = shared.deliveries
-        self._mesh = mesh
+        self._mesh = shared.link_mesh
         self._audit_budget = shared.audit_budget
         self._passes = self._size = 0
         self._loss_s = 0.0

@@ -25,13 +25,12 @@ from paceline.machines.turns.rotation import size_of
 from paceline.model import trees
 from paceline.model.passes.micro_batches import Workload
 from paceline.protocol.findings import FAILED_AUDIT, Precaution
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.memory import MARGINS
 from paceline.split.sharing.messages import INT8_SCALE
 
 
 class StepProfiles:
-    """Implements the chooser's `Measurable`. All ranks make each call together.
+    """Gives the chooser its profiles. All ranks make each call together.
 
     Attributes:
         stated_passes: The most passes that a library has announced for a step, or 0 if none has done so.
@@ -48,12 +47,11 @@ class StepProfiles:
         clock: StepClock,
         side_calls: SideCalls,
     ) -> None:
-        assert isinstance(setting.shared.mesh, LinkMesh)
         self.stated_passes = 0
         self.is_in_library_loss = False
         self.pipeline_drawback = ""
         self._shared = setting.shared
-        self._mesh = setting.shared.mesh
+        self._mesh = setting.shared.link_mesh
         self._job = setting.job
         self._memory = setting.memory
         self._profiler = profiler

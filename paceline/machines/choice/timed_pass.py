@@ -43,6 +43,7 @@ class TimedPass:
     The layers have seconds in place of shares. Without `has_backward`, a backward pass counts as two forward passes.
 
     Attributes:
+        layers: One for each of `units`, and a last one for the outer code.
         skips_from: The number of unit calls from which blocks may be skipped. If None is given, the clock decides it.
         has_outer_draws: Whether the code before a unit has drawn random numbers.
         loss_input_bytes: See `Profile`.
@@ -71,7 +72,7 @@ class TimedPass:
         self._latest: tuple[Hashable, Any] = None, None
         """The kind and the output of the latest call."""
         self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
-        self._layers: list[Layer] = []
+        self.layers: list[Layer] = []
         self._outputs: list[Tensor] = []
         self._inside_s, self._is_in_backward = 0.0, False
         self.loss_input_bytes, self._most_rows = 0.0, rows
@@ -86,10 +87,6 @@ class TimedPass:
     def skipped_share(self) -> float:
         return self._skipped_s / (self.total_s or 1)
 
-    def layers(self) -> list[Layer]:
-        """Return one for each of `units`, and a last one for the outer code."""
-        return self._layers
-
     def run(self, work: Workload, batch: Any) -> None:
         self._random_state = before = randomness.fingerprint(self._device)
         self._most_rows, weights = count_rows(work.batch), self._placement.outer_parameters()
@@ -100,27 +97,27 @@ class TimedPass:
             self.loss_input_bytes = max(sizes, default=0) / self.rows
         forward_s, backward_s = self._growth_s.pop(len(self.units))
         self._growth_s[len(self.units)] = forward_s - sum(map(sum, self._growth_s.values())), backward_s
-        self._layers[-1].forward = max(0.0, self._layers[-1].forward - self._inside_s)
-        self._layers[-1].backward = self._layers[-1].backward if self.has_backward else 2 * self._layers[-1].forward
-        self.total_s = _total_s(self._layers)
+        self.layers[-1].forward = max(0.0, self.layers[-1].forward - self._inside_s)
+        self.layers[-1].backward = self.layers[-1].backward if self.has_backward else 2 * self.layers[-1].forward
+        self.total_s = _total_s(self.layers)
         self._outputs, self._latest = [], (None, None)
         self.has_drawn = randomness.fingerprint(self._device) != before
 
     def discount_growth(self) -> None:
         """Take the wait for new pages out of the layers' times."""
         for index, growth_s in self._growth_s.items() if self._device.type == "cpu" else ():
-            layer = self._layers[index]
+            layer = self.layers[index]
             layer.forward, layer.backward = (
                 own_s - min(kernel_s, MAX_GROWTH * own_s) if kernel_s >= MIN_GROWTH_S else own_s
                 for own_s, kernel_s in zip((layer.forward, layer.backward), growth_s, strict=True)
             )
-        self.total_s = _total_s(self._layers)
+        self.total_s = _total_s(self.layers)
 
     def take_faster(self, other: TimedPass) -> None:
         """Combine two passes, because other programs only ever add time to one."""
         if (self.rows, self.units) == (other.rows, other.units):
-            self._layers = faster_layers(self._layers, other.layers())
-            self.total_s = _total_s(self._layers)
+            self.layers = faster_layers(self.layers, other.layers)
+            self.total_s = _total_s(self.layers)
 
     def __call__(self, invocation: Invocation) -> Any:
         if self._is_in_backward:
@@ -139,17 +136,17 @@ class TimedPass:
             is_sampled = len(samples := self._samples[kind]) < SAMPLED_UNITS
             if not is_sampled and len(self.units) >= self.skips_from and kind == self._latest[0]:
                 output = self._latest[1]
-                self._layers.append(replace(samples[-1], forward=median(each.forward for each in samples)))
-                self._skipped_s += self._layers[-1].forward
+                self.layers.append(replace(samples[-1], forward=median(each.forward for each in samples)))
+                self._skipped_s += self.layers[-1].forward
             else:
                 (allocations := Allocations(self._device, self.rows)).add_rows(tensors[len(weights) :])
                 output = self._timed(invocation.compute, weights, lambda: edges, allocations, is_sampled)
-                self._layers[-1].peaks = self._unit_peaks(invocation) if is_sampled else samples[-1].peaks
-                samples.append(self._layers[-1])
+                self.layers[-1].peaks = self._unit_peaks(invocation) if is_sampled else samples[-1].peaks
+                samples.append(self.layers[-1])
         if not is_sampled:
             ratio = median(each.backward / (each.forward or 1) for each in samples[:SAMPLED_UNITS])
-            self._layers[-1].backward = ratio * self._layers[-1].forward
-            self._skipped_s += self._layers[-1].backward
+            self.layers[-1].backward = ratio * self.layers[-1].forward
+            self._skipped_s += self.layers[-1].backward
         self.units.append(unit)
         torch.clear_autocast_cache()  # It would keep a copy of every borrowed weight.
         output = trees.detach(output)
@@ -171,7 +168,7 @@ class TimedPass:
     def _unit_peaks(self, invocation: Invocation) -> Peaks:
         shape = trees.first_shape((invocation.args, invocation.kwargs)) or ()
         rows = ROWS[-1] * self.rows / (math.prod(shape[:-1]) or 1)
-        unit, peaks = invocation.unit, self._layers[-1].peaks
+        unit, peaks = invocation.unit, self.layers[-1].peaks
         return replace(
             peaks, packed_bytes=packed_bytes(unit.module), packed_rows=rows, is_mappable=unit.only_reads_weights
         )
@@ -201,11 +198,11 @@ class TimedPass:
             allocations.leave_out(found[: len(trained)])
         else:
             saved.free()
-        self._growth_s[len(self._layers)] = kernel_s[1] - kernel_s[0], _kernel_s() - kernel_s[1]
+        self._growth_s[len(self.layers)] = kernel_s[1] - kernel_s[0], _kernel_s() - kernel_s[1]
         sizes = sum(each.nbytes for each in weights), max((each.nbytes for each in trained), default=0)
         peaks = Peaks(forward_peak, allocations.peak(self._most_rows) - allocated, kept.fixed_bytes, *sizes)
         output_bytes = sum(each.nbytes for each in trees.dense_tensors(output))
-        self._layers.append(Layer(0, forward_s, backward_s, 0, 0, kept.row_bytes, output_bytes / self.rows, peaks))
+        self.layers.append(Layer(0, forward_s, backward_s, 0, 0, kept.row_bytes, output_bytes / self.rows, peaks))
         return output
 
 

@@ -16,13 +16,12 @@ from paceline.machines.divided.rehearsal import BodyRehearsal
 from paceline.machines.divided.site import Site
 from paceline.model import trees
 from paceline.model.passes import micro_batches
-from paceline.model.passes.micro_batches import Workload
+from paceline.model.passes.micro_batches import Workload, sizes_of
 from paceline.model.passes.model_state import is_plain
 from paceline.model.tensor_hashes import digest_of
 from paceline.protocol.findings import FAILED_AUDIT, Finding, Precaution
 from paceline.split.audit.gradients import Unauditable, find_mismatch
 from paceline.split.closing_audits import CallModes
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
 
@@ -62,7 +61,7 @@ class Body:
             self.is_whole = True
             return False
         has_inputs = set(micro_batches.batched_leaves(work.batch)).issuperset(division.batched)
-        return has_inputs and min(each.stop - each.start for each in work.parts) >= division.min_rows
+        return has_inputs and min(sizes_of(work.parts)) >= division.min_rows
 
 
 class Bodies:
@@ -73,11 +72,10 @@ class Bodies:
     """
 
     def __init__(self, shared: SharedModel) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
         self.failures = 0
         self.large_modules = functools.cache(submodules.large_modules)
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._by_kind: dict[Hashable, Body] = {}
         self._drawn: dict[nn.Module, set[str]] = {}
         """The random tensors that a module has built in a pass which every machine has computed whole."""
@@ -186,7 +184,7 @@ class Bodies:
         if not site.has_gradients or not (is_trained or trees.differentiable(site.work.batch)):
             return
         with self._outside_the_step():
-            rehearsal = BodyRehearsal(self._shared, site, division, max(each.stop - each.start for each in parts))
+            rehearsal = BodyRehearsal(self._shared, site, division, max(sizes_of(parts)))
             if mismatch := find_mismatch(rehearsal, self._shared):
                 raise ModelError(mismatch)
 

@@ -22,7 +22,6 @@ from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.model_state import ModelState
 from paceline.model.passes.trials import trial_pass, undone
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import checkpoints, randomness, saved_tensors
 from paceline.split.sharing.deliveries import NOTICE_BYTES
 from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRunner
@@ -53,13 +52,12 @@ class DividedBatch(WayRunner):
     """
 
     def __init__(self, shared: SharedModel, seed: int, is_required: bool) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
         self._shares: Sequence[float] = ()
         self.micro_batches = 1
         self.bodies = Bodies(shared)
         self.on_body: Callable[[Call, Draws | None], Callable[[Any], Any] | None] = lambda *_: None
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._seed = seed
         self._is_required = is_required
         self._router = submodules.Router()

@@ -17,7 +17,14 @@ from paceline.machines.divided.mixing import Level, RowTracker
 from paceline.model import batch_norm, trees
 from paceline.model.float32 import full_precision
 from paceline.model.out_of_memory import is_out_of_memory
-from paceline.model.passes.micro_batches import Workload, batched_choices, batched_inputs, count_rows, take_rows
+from paceline.model.passes.micro_batches import (
+    Workload,
+    batched_choices,
+    batched_inputs,
+    count_rows,
+    sizes_of,
+    take_rows,
+)
 from paceline.model.passes.trials import Baseline, trial_pass, undone, without_garbage_collection, without_zero_weights
 from paceline.split.mesh import RankMesh
 from paceline.split.pass_observer import PassObserver, Term
@@ -113,7 +120,7 @@ def find_division(
         is_inner: Whether the model makes the call, and may thus rely on changes to its arguments.
         has_micro_batches: Whether parts run one after another, which batch norm does not allow.
     """
-    sizes = [each.stop - each.start for each in parts]
+    sizes = sizes_of(parts)
     auditor = sizes.index(max(sizes)) if len(sizes) == mesh.size and not has_micro_batches else 0
     trials = _Trials(model, work, mesh.device, is_inner, has_micro_batches)
     own = trials.search(parts, known) if not parts or mesh.rank == auditor else (None, [])
@@ -205,7 +212,7 @@ class _Trials:
             is_random=whole.flow.is_random,
             drawn=whole.flow.drawn,
             norms=len(self._statistics),
-            min_rows=known.min_rows if known else min(each.stop - each.start for each in ranges),
+            min_rows=known.min_rows if known else min(sizes_of(ranges)),
             join_bytes=whole.tracker.own_bytes / ranges[-1].stop,
             has_large_children=self._has_large_children([each.tracker for each in (whole, *parts)]),
         )
@@ -252,8 +259,6 @@ class _Trials:
             leaves = trees.leaves(trees.map_tensors(Tensor.clone, output))
             del output, batch, inputs, observer
             gc.collect(0)  # It frees the cycles of this pass, which may hold activations.
-            if flow.has_live_results():
-                gc.collect()
             is_collected = flow.has_live_results()
         if problem := state_problem([each for each in changes.buffers if each not in self._counters], changes.floats):
             raise ModelError(problem)

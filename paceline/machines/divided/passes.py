@@ -24,7 +24,7 @@ from paceline.machines.divided.site import Site
 from paceline.model import batch_norm, trees
 from paceline.model.out_of_memory import is_out_of_memory
 from paceline.model.passes import micro_batches
-from paceline.model.passes.micro_batches import take_rows
+from paceline.model.passes.micro_batches import sizes_of, take_rows
 from paceline.model.passes.trials import is_auditing
 from paceline.model.random_states import torch_preserved
 from paceline.model.tensor_bytes import as_bytes
@@ -97,7 +97,7 @@ class DividedPass(ABC):
         self._deliveries = deliveries
         self._tally = tally
         self._channel = deliveries.channel
-        self._sizes = [each.stop - each.start for each in site.work.parts]
+        self._sizes = sizes_of(site.work.parts)
         self._norms = site.training_norms() if len(self._sizes) > 1 else []
         self._normalized: Roots = []
         self._has_parted = False

@@ -15,9 +15,8 @@ from paceline.machines.divided.cost import Tally
 from paceline.machines.divided.division import Division
 from paceline.machines.divided.site import Site
 from paceline.model import trees
-from paceline.model.passes.micro_batches import Workload, take_rows
+from paceline.model.passes.micro_batches import Workload, sizes_of, take_rows
 from paceline.split.audit.gradients import Mismatch, Recorder, Rehearsal
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import huggingface
 from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.shared_model import SharedModel
@@ -32,14 +31,13 @@ class BodyRehearsal(Rehearsal):
     """
 
     def __init__(self, shared: SharedModel, site: Site, division: Division, largest: int) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
         self.module = site.module
         self.function = site.work.function
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._site = site
         self._division = division
-        sizes = [each.stop - each.start for each in site.work.parts]
+        sizes = sizes_of(site.work.parts)
         self._auditor = sizes.index(max(sizes))
         self._micro_batches = 2 if len(sizes) == 1 else 1  # A single machine divides only into micro-batches.
         fewest = division.min_rows * self._micro_batches

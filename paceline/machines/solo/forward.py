@@ -9,7 +9,6 @@ from torch import Tensor
 from paceline.machines.solo.lending import Lending
 from paceline.model import trees
 from paceline.model.passes.quantized import set_values
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.shards import BufferShard
 from paceline.split.sharing.calls import Call
 from paceline.split.sharing.interception import Invocation
@@ -24,11 +23,11 @@ class SoloForward:
         is_permanent: Whether the other stages have left for good. Their weights then stay in this machine's files.
     """
 
-    def __init__(self, shared: SharedModel, lending: Lending, mesh: LinkMesh) -> None:
+    def __init__(self, shared: SharedModel, lending: Lending) -> None:
         self.is_permanent = False
         self._shared = shared
         self._lending = lending
-        self._mesh = mesh
+        self._mesh = shared.link_mesh
 
     def route(self, call: Call, share: Callable[[], Any]) -> Any:
         """Return the output of a solo call, and otherwise the result of `share`."""
@@ -51,7 +50,7 @@ class SoloForward:
         shared.gradients.drain()
         if call.module in shared.interceptor.modules:
             self._lending.fetch(self._lending.shards.values())
-        with self._sharing_buffers(), shared.interceptor.routed_to(self._compute_unit):
+        with self._sharing_buffers(), shared.borrowing(self._compute_unit):
             output = call.function(call.arguments)
         for tensor in trees.dense_tensors(output):
             if tensor.grad_fn is not None:
@@ -60,7 +59,7 @@ class SoloForward:
 
     def _compute_unit(self, invocation: Invocation) -> Any:
         """Another stage's weights are on the device for only one unit at a time."""
-        with self._shared.placement.borrowed(invocation.unit, self._mesh.device), self._on_device(invocation.unit):
+        with self._on_device(invocation.unit):
             return invocation.compute()
 
     @contextlib.contextmanager

@@ -46,7 +46,7 @@ class Takeover:
         self._reason = ""
         self._lending = Lending(shards, shared.spares, mesh)
         mesh.lending = self._lending
-        self._forward = SoloForward(shared, self._lending, mesh)
+        self._forward = SoloForward(shared, self._lending)
         shared.route = self._forward.route
         mesh.meetings.holds_all = self._holds_all
         mesh.meetings.take_over = self._take_over

@@ -32,7 +32,6 @@ from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.model_state import ModelState
 from paceline.protocol.findings import Precaution
-from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing import outputs, randomness, script_graph
 from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.gradients import BackwardQueue, Delay
@@ -160,12 +159,11 @@ class PassesInTurn(WayRunner):
     """Computes each pass on the machine that `rotation` names. Set its shares before the first step."""
 
     def __init__(self, shared: SharedModel) -> None:
-        assert isinstance(shared.mesh, LinkMesh)
         self.rotation = Rotation([1])
         self.queue = _Queue()
         self.black_box = BlackBox(shared, self.rotation)
         self._shared = shared
-        self._mesh = shared.mesh
+        self._mesh = shared.link_mesh
         self._gradients = shared.gradients
         self._histories = defaultdict[Hashable, History](lambda: History(DelayAudit(shared)))
         self._numbers = itertools.count(1)

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import pairwise
@@ -18,7 +18,7 @@ from paceline.utils.torch_private import version_or_zero
 
 @dataclass(eq=False)
 class Workload:
-    """A call of the model in the plain loop, or of a loss function under `Pipeline.backward`."""
+    """A call of the model in the plain loop, or of a loss function under `worker.backward`."""
 
     function: Callable[[Any], Any]
     batch: Any
@@ -62,6 +62,11 @@ def divide(rows: int, count: int) -> list[slice]:
     [(0, 2), (2, 4), (4, 5)]
     """
     return [slice(*ends) for ends in pairwise(-(-rows * index // count) for index in range(count + 1))]
+
+
+def sizes_of(parts: Iterable[slice]) -> list[int]:
+    """Return the number of rows in each range."""
+    return [each.stop - each.start for each in parts]
 
 
 def take_rows(batch: Any, batched: Collection[int], rows: slice) -> Any:

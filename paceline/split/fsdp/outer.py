@@ -17,8 +17,9 @@ from paceline.split.fsdp.collectives import Collectives
 from paceline.split.fsdp.gathered import WriteGuard, dense_gradient, forbid_direct_use, run_hooks
 from paceline.split.rebinding import Slot
 from paceline.split.shards import to_local, wrap_like
+from paceline.split.whole.hooks import accumulation_hooks
 from paceline.split.whole.values import WithValues
-from paceline.utils.torch_private import own_parameters, post_accumulate_grad_hooks
+from paceline.utils.torch_private import own_parameters
 
 
 class OuterParameter:
@@ -77,7 +78,7 @@ class OuterParameter:
             self._sharded.grad = wrap_like(self._sharded, own[: len(local)])
         else:
             to_local(self._sharded.grad).add_(own[: len(local)])
-        for hook in (post_accumulate_grad_hooks(self._sharded) or {}).values():
+        for hook in accumulation_hooks(self._sharded):
             hook(self._sharded)
 
     def _differentiable(self, whole: Tensor) -> Tensor:

@@ -24,8 +24,9 @@ from paceline.split.pipeline.stages import StageRunner
 from paceline.split.pipeline.weight_gradients import MEMORY_FACTOR, WeightGradients
 from paceline.split.sharing import randomness
 from paceline.split.sharing.gradient_sums import add_gradients
-from paceline.split.sharing.gradients import BackwardQueue, Delay, SharedGradients
+from paceline.split.sharing.gradients import BackwardQueue, Delay
 from paceline.split.sharing.messages import LinkChannel
+from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.sharing.snapshots import Snapshot
 
 
@@ -123,10 +124,12 @@ class LinkStageRunner(StageRunner):
 
     channel: LinkChannel
 
-    def __init__(self, queue: StageQueue, gradients: SharedGradients, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, queue: StageQueue, shared: SharedModel, *args: Any) -> None:
+        super().__init__(shared, *args)
         self.delay: Delay | None = None
-        self._queue, self._gradients, self._is_training = queue, gradients, torch.is_grad_enabled()
+        self._queue = queue
+        self._gradients = shared.gradients
+        self._is_training = torch.is_grad_enabled()
         self._own = [index for index, stage in enumerate(self.stages) if stage.rank == self.channel.rank]
         self._shared = self._find_shared() if len(self._own) > 1 and self._is_training else set()
         self._done: dict[Direction, Counter[int]] = {"forward": Counter(), "backward": Counter()}

@@ -18,7 +18,6 @@ from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.protocol.findings import Finding
 from paceline.split.link_mesh import LinkMesh
-from paceline.split.mesh import RankMesh
 from paceline.split.pipeline import plain_loop
 from paceline.split.pipeline.buffers import BufferCopies
 from paceline.split.pipeline.link_stages import LinkStageRunner, StageQueue
@@ -33,7 +32,6 @@ from paceline.split.sharing.dataflow import fused_use_error
 from paceline.split.sharing.interception import Invocation
 from paceline.split.sharing.memory import MemoryPlan
 from paceline.split.sharing.messages import Channel, LinkChannel
-from paceline.split.sharing.outputs import can_send
 from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRunner
 from paceline.split.sharing.snapshots import Snapshot
 from paceline.split.whole.scope import using_shards
@@ -49,61 +47,32 @@ class Pipeline(WayRunner):
     """Pipelines a model in place. All ranks must then call it with the same inputs, and all get the same output.
 
     Args:
-        model: The model, with the same weights on all ranks. Other stages' parameters become empty.
-        blocks: The modules to divide into stages, in the order of their calls.
-        mesh: The worker's ranks.
+        shared: The model. The caller places its blocks and routes its calls, unless it uses `as_only_way`.
         parallel: The settings.
         memory: The limits of joined machines.
-        uses_int8: Whether joined machines quantize activations and their gradients.
         may_defer: Whether joined machines may defer weight gradients, which bypasses the hooks of loss scaling.
-        is_shared: Whether all ranks keep the whole model for now. Only another way can run it then.
-        shared: The model, if machines share it already. The caller then places the blocks, and routes the calls.
 
     Attributes:
         assignment: Moves the blocks between the ranks.
         buffers: Updates this rank's copies of the other stages' buffers.
         queue: The backward passes that a joined machine has yet to run.
         micro_batches: The parts into which a batch is divided.
-
-    Raises:
-        ModelError: The model has too few blocks, or does not fit `cuts`, `replicate` or the memory.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        blocks: Sequence[nn.Module],
-        mesh: RankMesh,
-        parallel: Parallel,
-        memory: MemoryPlan | None = None,
-        uses_int8: bool = False,
-        may_defer: bool = True,
-        is_shared: bool = False,
-        shared: SharedModel | None = None,
-    ) -> None:
-        is_only_way = shared is None
-        shared = self.shared = shared or SharedModel(model, blocks, mesh, parallel, uses_int8, is_shared)
-        self.spares = shared.spares
-        self.after_backward = shared.gradients.after_backward
+    def __init__(self, shared: SharedModel, parallel: Parallel, memory: MemoryPlan | None, may_defer: bool) -> None:
+        self.shared = shared
         self._parallel = parallel
         self._mesh = shared.mesh
         self._channel = shared.channel
-        self._placement = shared.placement
-        placement = shared.placement
-        has_links = isinstance(shared.mesh, LinkMesh)
-        if is_only_way:
-            if not placement.sharers:
-                assign_first_cuts(placement, parallel, memory)
-            placement.keeps_spares &= shared.spares.are_lasting or not parallel.cuts
-            placement.release_foreign_parameters(self._channel.rank)
+        self._placement = placement = shared.placement
         self.buffers = BufferCopies(placement, self._channel)
         self.queue: StageQueue | None = None
         self._spans: deque[Span] = deque(maxlen=MAX_SPANS)
-        if has_links:
+        if isinstance(shared.mesh, LinkMesh):
             layers = [module for unit in placement.units.values() for module in unit.module.modules() if may_defer]
             weights = WeightGradients({each: shared.interceptor.own_class(each) for each in layers}, self._may_defer)
             self.queue = StageQueue(weights, self._record_weight_gradients)
-        self._probe = Probe(placement, shared.interceptor, self._channel, can_send if has_links else lambda _: False)
+        self._probe = Probe(shared)
         self.assignment = StageAssignment(shared, parallel, memory)
         self._owned: set[Tensor] = set()
         self._relayed: set[Hashable] = set()
@@ -115,9 +84,23 @@ class Pipeline(WayRunner):
         self._checked_kinds = WeakKeyDictionary[Workload, Hashable]()
         """What `check` has found for the pass that comes next. It saves a second walk over the modules."""
         self.micro_batches = parallel.micro_batches or MICRO_BATCHES_PER_RANK * parallel.pipeline
-        if is_only_way:
-            shared.route_to(self)
-            self.activate()
+
+    @staticmethod
+    def as_only_way(
+        shared: SharedModel, parallel: Parallel, memory: MemoryPlan | None, may_defer: bool = True
+    ) -> Pipeline:
+        """Empty the other stages' parameters, and return the pipeline that gets all calls of the model.
+
+        Raises:
+            ModelError: The model has too few blocks, or does not fit `cuts` or the memory.
+        """
+        assign_first_cuts(shared.placement, parallel, memory)
+        shared.placement.keeps_spares &= shared.spares.are_lasting or not parallel.cuts
+        shared.placement.release_foreign_parameters(shared.channel.rank)
+        pipeline = Pipeline(shared, parallel, memory, may_defer)
+        shared.route_to(pipeline)
+        pipeline.activate()
+        return pipeline
 
     def activate(self) -> None:
         if self.queue is not None:
@@ -130,11 +113,6 @@ class Pipeline(WayRunner):
             self.queue.sums_weights = True
 
     @property
-    def cuts(self) -> tuple[int, ...]:
-        """The index of the first block of each stage after the first."""
-        return self._placement.cuts
-
-    @property
     def local_blocks(self) -> list[nn.Module]:
         """The blocks that this rank holds, except for an embedding that is tied to the head."""
         blocks = self._placement.blocks[1:] if self._placement.has_tied_ends else self._placement.blocks
@@ -144,10 +122,6 @@ class Pipeline(WayRunner):
     def local_block_names(self) -> list[str]:
         """The names of the blocks that this rank runs, in order."""
         return [unit.name for unit in self._placement.blocks if unit.rank == self._channel.rank]
-
-    def holders(self, name: str) -> tuple[int, ...]:
-        """Return the pipeline indices that hold a parameter or buffer: either one or all."""
-        return self._placement.holders(name)
 
     def enable_balancing(self, on_moved: Callable[[], None]) -> None:
         """Let the first training pass move blocks by measured time, and call `on_moved` afterwards.
@@ -194,20 +168,6 @@ class Pipeline(WayRunner):
 
     # The script's calls -----------------------------------------------------------------------------------------------
 
-    def backward(
-        self,
-        loss_fn: Callable[[Any], Tensor],
-        batch: Any,
-        weight: Callable[[Any], Any] | None = None,
-        scale: Scale | None = None,
-    ) -> Tensor:
-        """See `SharedModel.backward`."""
-        return self.shared.backward(loss_fn, batch, weight, scale)
-
-    def finish_gradients(self) -> None:
-        """See `SharedModel.finish_gradients`."""
-        self.shared.finish_gradients()
-
     def check(self, work: Workload, caller: object) -> None:
         kind = self.shared.kind(work, caller)
         if kind in self._plans:
@@ -239,7 +199,7 @@ class Pipeline(WayRunner):
         source = plan.stages()[-1].rank
         with gradients.timed(), self.buffers.planned_pass(plan, len(work.parts)):
             before = self._snapshot(self.shared.model)
-            with self._backward_pass(runner, self.shared.model, before, trees.differentiable(work.batch)):
+            with self._backward_pass(runner, before, trees.differentiable(work.batch)):
                 runner.run("gpipe" if self._parallel.schedule == "gpipe" else "1f1b")
                 mean = sum(loss.detach() * share for loss, share in zip(runner.results, shares, strict=False))
                 if isinstance(channel, LinkChannel) and source == channel.rank:  # before the backward tasks
@@ -302,9 +262,8 @@ class Pipeline(WayRunner):
         if is_training and shared.gradients.may_wait:  # The script may overwrite them before the backward pass.
             work.batch = trees.map_tensors(lambda each: each if each.requires_grad else each.clone(), work.batch)
         record = self._spans.append if is_training else lambda _: None
-        arguments = work, plan, shared.interceptor, self._channel, record, objective
-        queue = self.queue
-        runner = StageRunner(*arguments) if queue is None else LinkStageRunner(queue, shared.gradients, *arguments)
+        arguments = shared, work, plan, record, objective
+        runner = StageRunner(*arguments) if self.queue is None else LinkStageRunner(self.queue, *arguments)
         runner.graphs = shared.stage_graphs
         runner.around_backward = self.buffers.backward_task
         return runner
@@ -319,7 +278,7 @@ class Pipeline(WayRunner):
                 'call worker.backward(loss_fn, batch), or use schedule = "gpipe"',
             )
         self._mesh.check_in("a pipelined backward pass")
-        with self._backward_pass(runner, module, before, inputs, not runner.plan.has_self_contained_end):
+        with self._backward_pass(runner, before, inputs, not runner.plan.has_self_contained_end):
             yield
         self.shared.open_passes.discard(runner.work)
 
@@ -327,7 +286,6 @@ class Pipeline(WayRunner):
     def _backward_pass(
         self,
         runner: StageRunner,
-        module: nn.Module,
         before: Snapshot | None,
         inputs: list[Tensor],
         has_common_gradients: bool = False,

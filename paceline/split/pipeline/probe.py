@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from paceline.errors import ModelError, PacelineError
 from paceline.model import trees
 from paceline.model.float32 import full_precision
-from paceline.model.passes.micro_batches import Workload, batched_choices, take_rows, versions_of
+from paceline.model.passes.micro_batches import Workload, batched_choices, sizes_of, take_rows, versions_of
 from paceline.model.passes.model_state import ModelState
 from paceline.model.passes.script_code import is_script
 from paceline.model.passes.trials import Changes, trial_pass, undone
@@ -24,9 +24,11 @@ from paceline.split.pass_observer import PassObserver
 from paceline.split.pipeline.plan import WHOLE_BATCHES, Call, Flaw, Plan, StageFinished
 from paceline.split.sharing import capture_wrappers, comparison, huggingface
 from paceline.split.sharing.dataflow import END, WITHOUT_STAGES, Dataflow, Source, side_channel_error
-from paceline.split.sharing.interception import Interceptor, Invocation
-from paceline.split.sharing.messages import Channel, encode
+from paceline.split.sharing.interception import Invocation
+from paceline.split.sharing.messages import Channel, LinkChannel, encode
+from paceline.split.sharing.outputs import can_send
 from paceline.split.sharing.placement import Placement, Unit
+from paceline.split.sharing.shared_model import SharedModel
 from paceline.utils.torch_private import disable_current_modes, forward_hooks
 
 TRIAL_FAILED = "the model failed on a trial micro-batch"
@@ -53,16 +55,14 @@ Numbers = dict[tuple[str, int], float]
 class Probe:
     """Runs trial passes without gradients. All ranks of the worker take part, and all raise the same ModelError.
 
-    Between hosts, each rank runs the whole model with its spare weights, so that no activations travel. `can_send`
-    returns whether a model's output could be sent to other ranks.
+    Between hosts, each rank runs the whole model with its spare weights, so that no activations travel.
     """
 
-    def __init__(
-        self, placement: Placement, interceptor: Interceptor, channel: Channel, can_send: Callable[[Any], bool]
-    ) -> None:
-        self._can_send = can_send
-        self._placement, self._interceptor, self._channel = placement, interceptor, channel
-        self._consensus = _Consensus(channel.mesh)
+    def __init__(self, shared: SharedModel) -> None:
+        self._placement = shared.placement
+        self._interceptor = shared.interceptor
+        self._channel = shared.channel
+        self._consensus = _Consensus(shared.mesh)
 
     def plan(self, work: Workload) -> Plan:
         """Return a verified plan. An input that has the batch's length by chance, such as a mask, is left whole."""
@@ -167,7 +167,7 @@ class Probe:
             capture_wrappers.removed_afterwards(self._interceptor.modules),
             contextlib.suppress(StageFinished),
         ):
-            trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss, self._can_send)
+            trial.run(work.function, take_rows(work.batch, batched, rows), work.is_loss)
         trial.check_outputs_released()
         trial.flaw = LATE_PARAMETERS if self._placement.has_built_parameters(trial.changes.built) else None
         trial.flaw = trial.flaw or trial.find_collecting_hook()
@@ -227,12 +227,13 @@ class _Trial:
         self._owner, self._is_sendable = 0, False
         self._hooked_outputs: list[tuple[str, weakref.ref[Any]]] = []
 
-    def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool, can_send: Callable[[Any], bool]) -> None:
+    def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool) -> None:
         versions = versions_of(batch)
         observer = PassObserver()
         with self.flow, observer if is_loss else contextlib.nullcontext():
             result = function(batch)
-        self._is_sendable = not is_loss and versions_of(batch) == versions and can_send(result)
+        has_links = isinstance(self._channel, LinkChannel)  # Only joined machines send a model's output.
+        self._is_sendable = has_links and not is_loss and versions_of(batch) == versions and can_send(result)
         if is_loss:
             if not isinstance(result, Tensor) or result.numel() != 1:
                 found = f"shape {tuple(result.shape)}" if isinstance(result, Tensor) else type(result).__name__
@@ -289,8 +290,6 @@ class _Trial:
         """Return whether the pass has left no trace but its result, which could be sent."""
         if not self._is_sendable or self.changes.buffers or self.flow.last_value_read == len(self.flow.units):
             return False
-        if self.flow.has_live_results():
-            gc.collect()
         return not self.flow.has_live_results()
 
     def check_outputs_released(self) -> None:
@@ -371,8 +370,13 @@ def _choose_samples(work: Workload, batched: list[int]) -> list[slice]:
     if work.is_loss:
         first = next((index for index, rows in enumerate(work.parts[:-1]) if work.weigh(batched, rows)), -2)
         return work.parts[first:][:2]
-    sizes = [min(SAMPLE_ROWS, rows.stop - rows.start) for rows in work.parts[:2]]
-    return [slice(0, sizes[0]), slice(sizes[0], sum(sizes))]
+    return small_samples(work)
+
+
+def small_samples(work: Workload) -> list[slice]:
+    """Return two adjacent ranges of a few rows, which are no larger than the first two micro-batches."""
+    first, second = (min(SAMPLE_ROWS, each) for each in sizes_of(work.parts[:2]))
+    return [slice(0, first), slice(first, first + second)]
 
 
 def _compare_outputs(call: Call, whole: Any, parts: Sequence[Any], tolerance: float) -> None:

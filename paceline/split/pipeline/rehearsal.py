@@ -15,7 +15,7 @@ from paceline.model.passes.micro_batches import Workload, take_rows
 from paceline.split.audit.gradients import Recorder, Rehearsal
 from paceline.split.pipeline import plain_loop
 from paceline.split.pipeline.plan import Plan
-from paceline.split.pipeline.probe import SAMPLE_ROWS
+from paceline.split.pipeline.probe import small_samples
 from paceline.split.pipeline.schedule import Task
 from paceline.split.pipeline.stages import StageRunner
 from paceline.split.sharing.delays import nodes_of
@@ -35,9 +35,10 @@ class PipelineRehearsal(Rehearsal):
         self.function = work.function
         self._shared = shared
         self._plan = plan
-        first, second = (min(SAMPLE_ROWS, each.stop - each.start) for each in work.parts[:2])
-        self._parts = [slice(0, first), slice(first, first + second)]
-        self._work = dataclasses.replace(work, batch=take_rows(work.batch, plan.batched, slice(0, first + second)))
+        self._parts = small_samples(work)
+        self._work = dataclasses.replace(
+            work, batch=take_rows(work.batch, plan.batched, slice(0, self._parts[-1].stop))
+        )
 
     def run_shared(self, recorder: Recorder) -> None:
         self._run(self._parts, recorder)
@@ -72,7 +73,7 @@ class _Runner(StageRunner):
     def __init__(
         self, recorder: Recorder, work: Workload, plan: Plan, shared: SharedModel, objective: Objective | None
     ) -> None:
-        super().__init__(work, plan, shared.interceptor, shared.channel, lambda _: None, objective)
+        super().__init__(shared, work, plan, lambda _: None, objective)
         self.error: Exception | None = None
         self._recorder = recorder
         self._has_failed = False

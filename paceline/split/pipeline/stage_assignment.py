@@ -23,7 +23,7 @@ from paceline.split.pipeline.link_stages import StageQueue
 from paceline.split.pipeline.plan import Plan
 from paceline.split.sharing import randomness, saved_tensors
 from paceline.split.sharing.dataflow import END
-from paceline.split.sharing.interception import Interceptor, Invocation
+from paceline.split.sharing.interception import Invocation
 from paceline.split.sharing.memory import (
     LOSS_COPIES,
     MemoryPlan,
@@ -31,8 +31,7 @@ from paceline.split.sharing.memory import (
     describe_machines,
     overflow_bytes,
 )
-from paceline.split.sharing.messages import Channel
-from paceline.split.sharing.placement import Placement, sum_by_rank
+from paceline.split.sharing.placement import Placement, Unit, sum_by_rank
 from paceline.split.sharing.shared_model import SharedModel
 
 logger = logging.getLogger(__name__)
@@ -62,11 +61,11 @@ def assign_first_cuts(placement: Placement, parallel: Parallel, memory: MemoryPl
         ModelError: The blocks do not fit the settings or the machines' memory.
     """
     stages = _count_stages(len(placement.blocks), parallel)
-    outer = [unit for unit in placement.units.values() if unit not in placement.blocks]
-    fixed = [sum(unit.cost for unit in outer if unit.rank == rank) for rank in range(placement.size)]
+    slowdowns = [1.0] * placement.size
+    fixed = _outer_costs(placement, lambda unit: unit.cost, slowdowns)
     costs = [unit.cost for unit in placement.blocks]
     rooms = memory.rooms(placement) if memory is not None else []
-    placement.assign(parallel.cuts or best_cuts(costs, stages, fixed, [1] * placement.size, rooms))
+    placement.assign(parallel.cuts or best_cuts(costs, stages, fixed, slowdowns, rooms))
     if memory is not None:
         memory.check(placement, placement.cuts, bool(parallel.cuts))
 
@@ -77,13 +76,18 @@ def assign_by_memory(placement: Placement, memory: MemoryPlan) -> None:
     Raises:
         ModelError: The blocks do not fit the machines' memory.
     """
-    weights, ranks = memory.bytes_by_unit(placement)[0], range(placement.size)
-    outer = [unit for unit in placement.units.values() if unit not in placement.blocks]
+    weights, _ = memory.bytes_by_unit(placement)
     scales = [1 / max(1.0, limit) for limit in memory.limits]
-    fixed = [scales[rank] * sum(weights[unit] for unit in outer if unit.rank == rank) for rank in ranks]
+    fixed = _outer_costs(placement, weights.__getitem__, scales)
     sizes = [weights[unit] / placement.blocks.count(unit) for unit in placement.blocks]
     placement.assign(best_cuts(sizes, placement.size, fixed, scales, memory.rooms(placement)))
     memory.check(placement, placement.cuts, has_own_cuts=False)
+
+
+def _outer_costs(placement: Placement, cost_of: Callable[[Unit], float], slowdowns: Sequence[float]) -> list[float]:
+    """Return by rank the cost of its units outside the blocks, such as the embedding."""
+    outer = [unit for unit in placement.units.values() if unit not in placement.blocks]
+    return [scale * sum(cost_of(unit) for unit in outer if unit.rank == rank) for rank, scale in enumerate(slowdowns)]
 
 
 def _count_stages(blocks: int, parallel: Parallel) -> int:
@@ -112,7 +116,7 @@ class StageAssignment:
         self._moves = shared.moves
         self._parallel = parallel
         self._memory = memory
-        self._balancer = Balancer(shared.placement, shared.interceptor, shared.channel, memory)
+        self._balancer = Balancer(shared, memory)
         self.is_settled = self._is_restored = False
 
     def restore_cuts(self, cuts: tuple[int, ...]) -> bool:
@@ -167,11 +171,12 @@ class Balancer:
         slowdowns: Each rank's time for a block, relative to rank 0's. It is empty until they are measured.
     """
 
-    def __init__(
-        self, placement: Placement, interceptor: Interceptor, channel: Channel, memory: MemoryPlan | None
-    ) -> None:
-        self._placement, self._interceptor, self._channel, self._memory = placement, interceptor, channel, memory
+    def __init__(self, shared: SharedModel, memory: MemoryPlan | None) -> None:
         self.slowdowns: list[float] = []
+        self._shared = shared
+        self._placement = shared.placement
+        self._mesh = shared.mesh
+        self._memory = memory
 
     def choose_cuts(self, work: Workload, plan: Plan) -> tuple[int, ...]:
         """Measure, and return better cuts, or the current ones if moving blocks is not worthwhile."""
@@ -179,10 +184,7 @@ class Balancer:
         with undone(placement.model, work.function):
             costs, slowdowns = self._measure(work, plan)
         self.slowdowns = slowdowns
-        fixed = [0.0] * placement.size
-        for unit in placement.units.values():
-            if unit not in placement.blocks and unit.rank is not None:
-                fixed[unit.rank] += costs.get(unit.name, 0.0) * slowdowns[unit.rank]
+        fixed = _outer_costs(placement, lambda unit: costs.get(unit.name, 0.0), slowdowns)
         if work.is_loss:
             rank = plan.stages()[-1].rank
             fixed[rank] += costs[LOSS] * slowdowns[rank]
@@ -206,7 +208,7 @@ class Balancer:
                 passes.append(self._time_pass(work, plan, is_warm_up=not passes))
             shortest = {name: min(each[name] for each in passes) for name in passes[0]}
             own = shortest, min(sum(each.values()) for each in passes), time.monotonic() - began_s
-            times, totals, spent_s = zip(*self._channel.mesh.all_gather("pipeline times", own), strict=True)
+            times, totals, spent_s = zip(*self._mesh.all_gather("pipeline times", own), strict=True)
             ratios = [total / (totals[0] or 1) or 1.0 for total in totals]
             slowdowns = [1.0 if 1 / SAME_SPEED < ratio < SAME_SPEED else ratio for ratio in ratios]
             is_clear = set(slowdowns) == {1.0} or max(totals) < MIN_GAIN_S
@@ -219,7 +221,7 @@ class Balancer:
 
     def measure_activations(self, work: Workload, plan: Plan, holds_whole_batch: bool) -> None:
         """Tell the memory plan what autograd keeps for one micro-batch, and how many each rank holds."""
-        memory, mesh, stages = self._memory, self._channel.mesh, plan.stages()
+        memory, mesh, stages = self._memory, self._mesh, plan.stages()
         assert memory is not None
         kept: dict[str, float] = defaultdict(float)
         outputs: list[int] = []
@@ -247,7 +249,7 @@ class Balancer:
         memory.loss_bytes[stages[-1].rank] = LOSS_COPIES * output_bytes * (1 if work.is_loss else count)
 
     def _time_pass(self, work: Workload, plan: Plan, is_warm_up: bool) -> dict[str, float]:
-        device = self._channel.device
+        device = self._mesh.device
         times: dict[str, float] = defaultdict(float)
         end_s = 0.0
 
@@ -266,18 +268,13 @@ class Balancer:
         self, work: Workload, plan: Plan, handler: Callable[[Invocation], Any], is_timed: bool = False
     ) -> tuple[int, float]:
         """Run the whole model on this rank. Return the number of rows that it got, and the time at which it ended."""
-        placement, device = self._placement, self._channel.device
-
-        def borrowing(invocation: Invocation) -> Any:
-            with placement.borrowed(invocation.unit, device):
-                return handler(invocation)
-
+        placement, device = self._placement, self._mesh.device
         # Code after the blocks, such as a batch norm, may need more rows than a micro-batch has.
         rows = work.parts[0] if work.is_loss else slice(0, min(max(2, work.parts[0].stop), work.parts[-1].stop))
         with (
             trial_pass(placement.model, device, carries_over=True, is_timed=is_timed),
             randomness.own_draws(device),
-            self._interceptor.routed_to(borrowing),
+            self._shared.borrowing(handler),
         ):
             work.function(take_rows(work.batch, plan.batched, rows))
             return int(rows.stop - rows.start), read_clock(device)

@@ -24,8 +24,9 @@ from paceline.split.pipeline.probe import changed_path_error
 from paceline.split.pipeline.schedule import Order, Task, build_schedule
 from paceline.split.sharing import capture_wrappers, huggingface, randomness
 from paceline.split.sharing.delays import count_hooks, count_nodes
-from paceline.split.sharing.interception import Interceptor, Invocation
+from paceline.split.sharing.interception import Invocation
 from paceline.split.sharing.messages import Channel, LinkChannel, TransferQueue
+from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.sharing.stage_graphs import StageGraphs
 
 THREADED_DEVICES = ("cpu",)
@@ -75,23 +76,22 @@ class StageRunner:
 
     def __init__(
         self,
+        shared: SharedModel,
         work: Workload,
         plan: Plan,
-        interceptor: Interceptor,
-        channel: Channel,
         record: Callable[[Span], None],
-        objective: Callable[[int, Tensor], Tensor] | None = None,
+        objective: Callable[[int, Tensor], Tensor] | None,
     ) -> None:
         self.work = work
         self.plan = plan
-        self.channel = channel
+        self.channel = shared.channel
         self.stages = plan.stages()
         self.results: list[Any] = []
         self.gradients: dict[int, list[Tensor | None]] = {}
         self.paths: list[Path] = []
         self.graphs = StageGraphs()
         self.around_backward: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
-        self._interceptor = interceptor
+        self._interceptor = shared.interceptor
         self._record = record
         self._objective = objective
         self._graphs: dict[tuple[int, int], tuple[list[Tensor], list[Tensor | GradientEdge]]] = {}

@@ -20,6 +20,7 @@ from torch.nn import functional
 from paceline.errors import ModelError
 from paceline.model.passes.forward_wrapper import ForwardWrapper
 from paceline.model.tensor_bytes import is_own_hook
+from paceline.split.whole.hooks import accumulation_hooks
 from paceline.utils.torch_private import (
     backward_hooks,
     backward_pre_hooks,
@@ -159,7 +160,7 @@ class WeightGradients:
                     weight.grad.index_put_((term.left,), term.right, accumulate=True)
         changed, self._changed = self._changed, {}
         for weight in changed:
-            for hook in list((post_accumulate_grad_hooks(weight) or {}).values()):
+            for hook in accumulation_hooks(weight):
                 hook(weight)
 
     def discard(self) -> None:
@@ -212,13 +213,9 @@ class _DeferringEmbedding(_Deferring):
 
 def _wrapper_of(kind: type) -> type[_Deferring] | None:
     is_gpt2_linear = (kind.__module__, kind.__name__) == ("transformers.pytorch_utils", "Conv1D")
-    return (
-        _DeferringLinear
-        if kind is nn.Linear or is_gpt2_linear
-        else _DeferringEmbedding
-        if kind is nn.Embedding
-        else None
-    )
+    if kind is nn.Linear or is_gpt2_linear:
+        return _DeferringLinear
+    return _DeferringEmbedding if kind is nn.Embedding else None
 
 
 class _Product(torch.autograd.Function):

@@ -1,6 +1,7 @@
 """Follow the tensors of a trial pass, and find the unit outputs that each later call depends on."""
 
 import contextlib
+import gc
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -109,7 +110,13 @@ class Dataflow(ConstantDraws):
 
     def has_live_results(self) -> bool:
         """Return whether any tensor that outer code has computed from a unit's output still exists."""
-        return any(source.kind == "output" for sources in list(self._sources.values()) for source in sources)
+
+        def finds_one() -> bool:
+            return any(source.kind == "output" for sources in list(self._sources.values()) for source in sources)
+
+        if finds_one():
+            gc.collect()  # Garbage in a cycle keeps nothing.
+        return finds_one()
 
     def calls_with_live_tensors(self) -> set[int]:
         """Return the calls from whose inside a tensor still exists."""

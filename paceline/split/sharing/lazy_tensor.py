@@ -19,6 +19,7 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.passes import kernels
+from paceline.model.passes.model_state import is_plain
 from paceline.model.stand_in import StandIn, with_memory
 from paceline.utils.torch_private import (
     DisableTorchDispatch,
@@ -307,11 +308,7 @@ def _may_wait(func: Any, kwargs: dict[str, Any], tensors: Sequence[Tensor], pend
     outputs = set(map(id, fetched or pending))
     if torch.is_grad_enabled() and any(each.requires_grad for each in tensors if id(each) not in outputs):
         return False
-    return all(isinstance(each, LazyTensor) or _is_ordinary(each) for each in tensors)
-
-
-def _is_ordinary(value: Any) -> bool:
-    return type(value) in (Tensor, torch.nn.Parameter) and value.layout is torch.strided
+    return all(isinstance(each, LazyTensor) or is_plain(each) for each in tensors)
 
 
 def _predict_results(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -328,7 +325,7 @@ def _predict_results(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         logger.debug("%s cannot wait for its inputs", func, exc_info=True)
         return None
     leaves = tree_leaves(likes)
-    return likes if leaves and all(map(_is_ordinary, leaves)) else None
+    return likes if leaves and all(map(is_plain, leaves)) else None
 
 
 def _lazy_views(source: Any, likes: Any) -> Any:

@@ -24,9 +24,10 @@ def draw_seed() -> int:
 
 def fingerprint(device: torch.device) -> int:
     """Hash PyTorch's random state without advancing it."""
-    digest = xxhash.xxh32(as_bytes(torch.get_rng_state()))
-    if device.type != "cpu":
-        digest.update(as_bytes(torch.get_device_module(device).get_rng_state(device)))
+    on_host, on_device = current_state(device)
+    digest = xxhash.xxh32(as_bytes(on_host))
+    if on_device is not None:
+        digest.update(as_bytes(on_device))
     return digest.intdigest()
 
 

@@ -24,7 +24,7 @@ from paceline.split.sharing.calls import Call
 from paceline.split.sharing.deliveries import Deliveries
 from paceline.split.sharing.gradient_sums import GradientSum
 from paceline.split.sharing.gradients import SharedGradients
-from paceline.split.sharing.interception import Interceptor
+from paceline.split.sharing.interception import Interceptor, Invocation
 from paceline.split.sharing.messages import Channel, LinkChannel
 from paceline.split.sharing.moves import Moves
 from paceline.split.sharing.outputs import Forecasts
@@ -151,6 +151,12 @@ class SharedModel:
         if isinstance(self.channel, LinkChannel):
             self.deliveries = Deliveries(self.channel, lambda: not self.placement.sharers)
 
+    @property
+    def link_mesh(self) -> LinkMesh:
+        """The `mesh`, for code that only joined machines run."""
+        assert isinstance(self.mesh, LinkMesh)
+        return self.mesh
+
     def route_to(self, runner: WayRunner) -> None:
         """Let `runner` handle all further calls."""
 
@@ -248,6 +254,15 @@ class SharedModel:
         modules = all_modules(model)
         modes = bytes([torch.is_grad_enabled(), *map(attrgetter("training"), modules)])
         return caller, micro_batches.signature(work.batch), modes, huggingface.configured_outputs(modules)
+
+    def borrowing(self, handler: Callable[[Invocation], Any]) -> contextlib.AbstractContextManager[None]:
+        """Send all calls of units to `handler` on this rank, with spare weights in the units of other stages."""
+
+        def run_unit(invocation: Invocation) -> Any:
+            with self.placement.borrowed(invocation.unit, self.mesh.device):
+                return handler(invocation)
+
+        return self.interceptor.routed_to(run_unit)
 
     def whole(self, call: Call) -> Resumable:
         """Compute a call on every rank, as one process does."""

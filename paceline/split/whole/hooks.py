@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from paceline.split.whole.scope import using_shards
-from paceline.utils.torch_private import DisableTorchFunctionSubclass, get_tensor_hooks
+from paceline.utils.torch_private import DisableTorchFunctionSubclass, get_tensor_hooks, post_accumulate_grad_hooks
 
 
 class ScriptHook:
@@ -121,6 +121,11 @@ def add_hook(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Cal
         handle = register(tensor, hook)
         tensor.requires_grad_(requires_grad)
         return handle
+
+
+def accumulation_hooks(tensor: Tensor) -> list[Callable[[Tensor], Any]]:
+    """Return the hooks that autograd calls when it has added to a leaf's `.grad`."""
+    return list((post_accumulate_grad_hooks(tensor) or {}).values())
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:

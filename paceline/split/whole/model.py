@@ -41,6 +41,13 @@ class WholeParameters:
 
     Args:
         splits: The layout of the parameters that `tensor` has split, by name.
+
+    Attributes:
+        has_gradient: Whether a parameter's pipeline stage has a gradient. It lacks those that the ranks must ask for.
+            The bindings keep this table and the next two here, so that a step need not visit each of them.
+        views: The `.grad` objects that the script has been given.
+        assigned: By binding and attribute, a plain tensor that the script has assigned to `.data` or `.grad`, and its
+            version at that time. The tensor has the original's version counter, but not its memory.
     """
 
     def __init__(
@@ -117,6 +124,7 @@ class WholeParameters:
         self.has_gradient = dict(zip(self.bindings.values(), on_any_rank, strict=True))
 
     def find_gradients(self) -> None:
+        """Complete `has_gradient`."""
         self.learn_gradients(self._mesh.all_gather("reading .grad", self.own_gradients()))
 
     def check_assigned(self) -> None:
@@ -133,10 +141,12 @@ class WholeParameters:
         self.views.clear()
 
     def average_over_batch(self, name: str, gradient: Tensor) -> None:
+        """Replace a gradient by its weighted mean over the fsdp ranks."""
         if self._fsdp is not None:
             self._fsdp.average(f"the gradient of {name} from outside its layer", gradient)
 
     def on_whole_gradient(self, shard: ParameterShard, hook: Callable[[Tensor], Any], gradient: Tensor) -> Any:
+        """Call the script's hook for a gradient that the model has computed."""
         if not isinstance(gradient, DTensor):
             return hook(gradient)
         split, local = self._splits[shard.name], to_local(gradient).contiguous()

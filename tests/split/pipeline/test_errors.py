@@ -101,7 +101,7 @@ def test_the_first_step_raises(run_ranks, name, explicit):
         model, batch = build(), vectors()[0]
         pipeline = split(model, mesh)
         if explicit:
-            pipeline.backward(lambda micro: loss_of(model, micro), batch)
+            pipeline.shared.backward(lambda micro: loss_of(model, micro), batch)
         else:
             loss_of(model, batch).backward()
 

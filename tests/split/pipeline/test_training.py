@@ -40,8 +40,8 @@ def test_schedules(run_ranks, ranks, tied, threaded, steps):
         for schedule, explicit in ("gpipe", False), ("interleaved", False), ("1f1b", True), ("interleaved", True):
             options = {"explicit": explicit, "weight": count_tokens, "schedule": schedule}
             pipeline = assert_trains_alike(mesh, LanguageModel(tied), token_loss, batches, **options)
-            assert pipeline.holders("embedding.weight") == (0,)
-            assert pipeline.holders("head.weight") == (0 if tied else ranks - 1,)
+            assert pipeline.shared.placement.holders("embedding.weight") == (0,)
+            assert pipeline.shared.placement.holders("head.weight") == (0 if tied else ranks - 1,)
 
     run_ranks({"pipeline": ranks}, check)
 
@@ -156,7 +156,9 @@ def test_a_flat_sequential_keeps_tied_weights_on_one_rank(run_ranks):
     def check(mesh):
         parts = LanguageModel(layers=2)
         model = nn.Sequential(parts.embedding, *parts.blocks, parts.norm, parts.head)
-        assert assert_trains_alike(mesh, model, token_loss, token_batches(2)).holders("4.weight") == (0,)
+        assert assert_trains_alike(mesh, model, token_loss, token_batches(2)).shared.placement.holders("4.weight") == (
+            0,
+        )
 
     run_ranks(TWO, check)
 
@@ -246,10 +248,12 @@ def test_balancing_follows_measured_time(run_ranks, slowdowns, costs, cuts):
             block.register_forward_hook(lambda *_, cost=cost: elapsed.append(cost * slowdowns[mesh.rank]))
 
         def prepare(pipeline):
-            pipeline.enable_balancing(lambda: moves.append(pipeline.cuts))
+            pipeline.enable_balancing(lambda: moves.append(pipeline.shared.placement.cuts))
 
-        assert assert_trains_alike(mesh, model, square, vectors(), prepare=prepare).cuts == cuts
-        assert assert_trains_alike(mesh, model, square, vectors(), prepare=prepare, cuts=(1,)).cuts == (1,)
+        assert assert_trains_alike(mesh, model, square, vectors(), prepare=prepare).shared.placement.cuts == cuts
+        assert assert_trains_alike(
+            mesh, model, square, vectors(), prepare=prepare, cuts=(1,)
+        ).shared.placement.cuts == (1,)
         assert moves == ([] if cuts == (3,) else [cuts])
 
     run_ranks(TWO, check)

@@ -196,10 +196,7 @@ class Pipelined(WayKind[Pipeline]):
         return 1 / len(way.ranks) if rank in way.ranks else 1.0
 
     def build(self, setting: Setting) -> Pipeline:
-        shared = setting.shared
-        job = setting.job
-        may_defer = job.precision != "fp16"
-        return Pipeline(shared.model, (), shared.mesh, job.parallel, setting.memory, may_defer=may_defer, shared=shared)
+        return Pipeline(setting.shared, setting.job.parallel, setting.memory, setting.job.precision != "fp16")
 
     def assign(self, placement: Placement, way: Way) -> None:
         placement.assign(way.cuts, way.ranks)
