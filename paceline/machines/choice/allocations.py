@@ -48,7 +48,9 @@ class Allocations(TorchDispatchMode):
 
     def __init__(self, device: torch.device, rows: int = 1) -> None:
         super().__init__()
-        self.is_paused, self._device, self._rows = False, device, rows
+        self.is_paused = False
+        self._device = device
+        self._rows = rows
         self._blocks = weakref.WeakKeyDictionary[UntypedStorage, _Block]()
         self._changes: list[tuple[_Block, int]] = []
         self._watchers: list[weakref.ref[UntypedStorage]] = []
@@ -80,7 +82,10 @@ class Allocations(TorchDispatchMode):
 
     def peak(self, most_rows: int = 1) -> Size:
         """Return the peak so far. It is exact for one row and for `most_rows`, and an upper bound between them."""
-        totals, least, most, most_rows = [0, 0], 0.0, 0.0, max(2, most_rows)
+        totals = [0, 0]
+        least = 0.0
+        most = 0.0
+        most_rows = max(2, most_rows)
         for block, sign in self._changes:
             totals[block.has_rows] += sign * block.nbytes
             least = max(least, totals[0] + totals[1] / self._rows)
@@ -109,7 +114,8 @@ class Allocations(TorchDispatchMode):
         return result
 
     def _add(self, storage: UntypedStorage, block: _Block) -> None:
-        changes, self._blocks[storage] = self._changes, block
+        changes = self._changes
+        self._blocks[storage] = block
         changes.append((block, 1))
         self._watchers.append(weakref.ref(storage, lambda _: changes.append((block, -1))))
 

@@ -69,7 +69,8 @@ class Recomputations:
     """
 
     def __init__(self, shared: SharedModel, hold_everything: Callable[[str], bool]) -> None:
-        self.shared, self.hold_everything = shared, hold_everything
+        self.shared = shared
+        self.hold_everything = hold_everything
         self.terms: dict[Tensor, Tensor | None] = {}
 
     def before(self, call: Call, may_repeat: bool, draws: Draws | None) -> Callable[[Any], Any]:
@@ -100,16 +101,22 @@ class _SharedPass:
     """Lets a backward pass through to the machines if they can make it, and otherwise recomputes the call."""
 
     def __init__(self, owner: Recomputations, call: Call, may_repeat: bool, draws: Draws | None) -> None:
-        shared, device = owner.shared, owner.shared.mesh.device
-        self._owner, self._shared = owner, shared
+        shared = owner.shared
+        device = owner.shared.mesh.device
+        self._owner = owner
+        self._shared = shared
         self._call: Call | None = call
-        self._snapshot, self._versions = shared.snapshots.current(call.module), versions_of(call.arguments)
+        self._snapshot = shared.snapshots.current(call.module)
+        self._versions = versions_of(call.arguments)
         self._stage_attributes = shared.moves.attributes
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
-        self._step, self._inputs = shared.steps(), len(trees.differentiable(call.arguments))
+        self._step = shared.steps()
+        self._inputs = len(trees.differentiable(call.arguments))
         self._positions: list[int] = []
         """Those of the differentiable tensors among the output's."""
-        self._has_run, self._may_repeat, self._draws = False, may_repeat, draws
+        self._has_run = False
+        self._may_repeat = may_repeat
+        self._draws = draws
 
     def attach(self, output: Any) -> Any:
         """An output that code on every machine has derived from the shared part stays as it is, with that graph."""
@@ -127,7 +134,9 @@ class _SharedPass:
         return trees.map_tensors(lambda each: by_id.get(id(each), each), output)
 
     def _backward(self, gradients: Gradients) -> Gradients:
-        call, is_plain, passed_on = self._call, _is_plain_backward(), [*gradients, *[None] * self._inputs]
+        call = self._call
+        is_plain = _is_plain_backward()
+        passed_on = [*gradients, *[None] * self._inputs]
         if not is_graph_kept() and is_plain:
             self._call = None
         if is_plain and (self._may_repeat or not self._has_run):
@@ -142,7 +151,8 @@ class _SharedPass:
 
     def _differentiate(self, call: Call, given: dict[int, Tensor], reason: str) -> Gradients:
         """Return the gradients of the call's inputs."""
-        creates_graph, terms = torch.is_grad_enabled(), self._owner.terms
+        creates_graph = torch.is_grad_enabled()
+        terms = self._owner.terms
         gradients = list(map(with_values, given.values()))
         with torch.enable_grad():
             gates = trees.map_tensors(Tensor.clone, call.arguments if creates_graph else trees.detach(call.arguments))
@@ -174,7 +184,8 @@ class _SharedPass:
         return found[: len(inputs)]
 
     def _recompute(self, call: Call, arguments: Any, reason: str) -> list[Tensor]:
-        shared, device = self._shared, self._shared.mesh.device
+        shared = self._shared
+        device = self._shared.mesh.device
         if versions_of(call.arguments) != self._versions:
             raise _error(reason, "its input has been overwritten")
         if shared.steps() != self._step:

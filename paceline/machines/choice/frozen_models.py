@@ -39,7 +39,8 @@ class FrozenModels:
         self.shares: Mapping[str, Sequence[float]] = {}
         self.default_shares: Sequence[float] = ()
         self.divides_gradients = False
-        self._shared, self._side_calls = shared, side_calls
+        self._shared = shared
+        self._side_calls = side_calls
         self._divided = DividedBatch(shared, seed, is_required=False)
         self._names: dict[nn.Module, str] = {}
         self._thread = os.getpid(), threading.get_ident()
@@ -55,7 +56,9 @@ class FrozenModels:
             if name := next((name for name, each in model.named_parameters() if each in trained), None):
                 what = f"prepare_frozen() got a model whose parameter {name} is also in the prepared model"
                 raise ModelError(what, "pass this model to only one of the two calls")
-        prefix, children, total = type(model).__name__, set(model.children()), _size(model)
+        prefix = type(model).__name__
+        children = set(model.children())
+        total = _size(model)
         prefix += f" {len(self._names)}" if any(each.startswith(prefix) for each in self._names.values()) else ""
         for path, module in model.named_modules():
             is_large = module in children or _size(module) >= MIN_SHARE * total
@@ -88,7 +91,8 @@ class FrozenModels:
             return self._whole(call)  # Nothing would add up the machines' terms of its weights' gradients.
         if not shares or (call.is_training and trees.differentiable(call.arguments) and not self.divides_gradients):
             return self._side_calls.run(name, call, self._whole, 1.0, is_frozen=True)
-        share, divide = shares[self._shared.mesh.rank] / sum(shares), functools.partial(self._divide, shares)
+        share = shares[self._shared.mesh.rank] / sum(shares)
+        divide = functools.partial(self._divide, shares)
         return self._side_calls.run(name, call, divide, share, is_frozen=True)
 
     def _whole(self, call: Call) -> Resumable:

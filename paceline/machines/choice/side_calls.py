@@ -60,7 +60,8 @@ class SideCalls:
             self._current[name] += 1
         record.calls += 1
         is_timed = record.calls <= SAMPLES or record.calls % SAMPLE_EVERY == 0
-        before, model_s = self._read_own_clock() if is_timed else None, self._gradients.model_s
+        before = self._read_own_clock() if is_timed else None
+        model_s = self._gradients.model_s
         result = forward(call)
         is_whole = isinstance(result, Resumable)
 

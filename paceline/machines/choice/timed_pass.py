@@ -59,11 +59,15 @@ class TimedPass:
         skips_from: float | None,
         counts_bytes: bool,
     ) -> None:
-        self.rows, self.batched, self.has_backward = rows, batched, has_backward
+        self.rows = rows
+        self.batched = batched
+        self.has_backward = has_backward
         self.skips_from = math.inf if skips_from is None else skips_from
         self._skips_at_s = time.perf_counter() + SKIP_AFTER_S if skips_from is None else math.inf
         self.units: list[Unit] = []
-        self.changes, self.has_drawn, self.has_outer_draws = Changes(), False, False
+        self.changes = Changes()
+        self.has_drawn = False
+        self.has_outer_draws = False
         self._random_state = 0
         self.total_s = self._skipped_s = 0.0
         self._growth_s: dict[int, tuple[float, float]] = {}
@@ -71,11 +75,15 @@ class TimedPass:
         self._samples = defaultdict[Hashable, list[Layer]](list)
         self._latest: tuple[Hashable, Any] = None, None
         """The kind and the output of the latest call."""
-        self._placement, self._device, self._counts_bytes = placement, device, counts_bytes
+        self._placement = placement
+        self._device = device
+        self._counts_bytes = counts_bytes
         self.layers: list[Layer] = []
         self._outputs: list[Tensor] = []
-        self._inside_s, self._is_in_backward = 0.0, False
-        self.loss_input_bytes, self._most_rows = 0.0, rows
+        self._inside_s = 0.0
+        self._is_in_backward = False
+        self.loss_input_bytes = 0.0
+        self._most_rows = rows
         self._outer = Allocations(device, rows)
 
     @property
@@ -89,7 +97,8 @@ class TimedPass:
 
     def run(self, work: Workload, batch: Any) -> None:
         self._random_state = before = randomness.fingerprint(self._device)
-        self._most_rows, weights = count_rows(work.batch), self._placement.outer_parameters()
+        self._most_rows = count_rows(work.batch)
+        weights = self._placement.outer_parameters()
         self._outer.add_rows(batch)
         output = self._timed(lambda: work.function(batch), weights, lambda: self._outputs, self._outer)
         if all(each.ndim for each in trees.differentiable(output)):
@@ -100,7 +109,8 @@ class TimedPass:
         self.layers[-1].forward = max(0.0, self.layers[-1].forward - self._inside_s)
         self.layers[-1].backward = self.layers[-1].backward if self.has_backward else 2 * self.layers[-1].forward
         self.total_s = _total_s(self.layers)
-        self._outputs, self._latest = [], (None, None)
+        self._outputs = []
+        self._latest = (None, None)
         self.has_drawn = randomness.fingerprint(self._device) != before
 
     def discount_growth(self) -> None:
@@ -122,7 +132,8 @@ class TimedPass:
     def __call__(self, invocation: Invocation) -> Any:
         if self._is_in_backward:
             return invocation.compute()
-        began_s, unit = read_clock(self._device), invocation.unit
+        began_s = read_clock(self._device)
+        unit = invocation.unit
         self._outer.is_paused = True
         self.has_outer_draws |= randomness.fingerprint(self._device) != self._random_state
         inputs = trees.differentiable((invocation.args, invocation.kwargs))
@@ -168,7 +179,8 @@ class TimedPass:
     def _unit_peaks(self, invocation: Invocation) -> Peaks:
         shape = trees.first_shape((invocation.args, invocation.kwargs)) or ()
         rows = ROWS[-1] * self.rows / (math.prod(shape[:-1]) or 1)
-        unit, peaks = invocation.unit, self.layers[-1].peaks
+        unit = invocation.unit
+        peaks = self.layers[-1].peaks
         return replace(
             peaks, packed_bytes=packed_bytes(unit.module), packed_rows=rows, is_mappable=unit.only_reads_weights
         )
@@ -177,24 +189,31 @@ class TimedPass:
         self, compute: Any, weights: list[nn.Parameter], sources: Any, allocations: Allocations, is_sampled: bool = True
     ) -> Any:
         recording = allocations if self._counts_bytes else contextlib.nullcontext()
-        has_backward, saved = self.has_backward and is_sampled, SavedTensors()
-        began_s, kernel_s = read_clock(self._device), [_kernel_s()]
+        has_backward = self.has_backward and is_sampled
+        saved = SavedTensors()
+        began_s = read_clock(self._device)
+        kernel_s = [_kernel_s()]
         with recording:
             output = saved.record(compute) if self._counts_bytes or not has_backward else compute()
-        forward_s, results = read_clock(self._device) - began_s, trees.differentiable(output)
+        forward_s = read_clock(self._device) - began_s
+        results = trees.differentiable(output)
         allocations.add_rows(output)
         kept, allocated = (allocations.size(saved.tensors(), with_inputs) for with_inputs in (True, False))
-        forward_peak, trained = allocations.peak(self._most_rows), trees.differentiable(weights)
+        forward_peak = allocations.peak(self._most_rows)
+        trained = trees.differentiable(weights)
         roots = [each for each in results if not each.ndim] or results  # Of a loss and its logits, take the loss.
         with recording:
-            gradients, inputs = [torch.ones_like(each) for each in roots], [*trained, *sources()]
+            gradients = [torch.ones_like(each) for each in roots]
+            inputs = [*trained, *sources()]
         kernel_s.append(_kernel_s())
-        backward_s, began_s = 2 * forward_s * bool(roots), read_clock(self._device)
+        backward_s = 2 * forward_s * bool(roots)
+        began_s = read_clock(self._device)
         if roots and inputs and has_backward:
             self._is_in_backward = True
             with recording, torch.autocast(self._device.type, enabled=False):
                 found = torch.autograd.grad(roots, inputs, gradients, allow_unused=True)
-            self._is_in_backward, backward_s = False, read_clock(self._device) - began_s
+            self._is_in_backward = False
+            backward_s = read_clock(self._device) - began_s
             allocations.leave_out(found[: len(trained)])
         else:
             saved.free()

@@ -55,7 +55,8 @@ class Audits(Schedule):
     def describe(self, observer: PassObserver) -> Path:
         """Return this machine's path."""
         del observer.calls[Tensor.requires_grad_]  # Transformers' hook calls it, and may be added again in every step.
-        path, has_new_function = frozenset(observer.calls.items()), not self._functions.issuperset(observer.calls)
+        path = frozenset(observer.calls.items())
+        has_new_function = not self._functions.issuperset(observer.calls)
         self._functions.update(observer.calls)
         if len(self._own_paths) < MAX_PATHS:
             self._own_paths.setdefault(path, len(self._own_paths))

@@ -201,7 +201,8 @@ class Bodies:
         """A loss that is computed once needs no inference, so prefer that where it costs little."""
         is_cheap = division.join_bytes * micro_batches.count_rows(site.work.batch) <= CHEAP_BYTES
         if is_cheap and division.has_large_children and {"mean", "sum"}.intersection(division.rules):
-            body.division, body.reason = None, OWN_LOSS
+            body.division = None
+            body.reason = OWN_LOSS
         else:
             body.division = division
 

@@ -36,7 +36,8 @@ class Tally:
     """
 
     def __init__(self, mesh: LinkMesh) -> None:
-        self.is_open, self.reason = False, ""
+        self.is_open = False
+        self.reason = ""
         self.bodies = self.joins = self.norm_exchanges = 0
         self.joined_bytes = self.body_s = 0.0
         self._mesh = mesh
@@ -52,7 +53,8 @@ class Tally:
         self.body_s += self._busy_s() - began_s
 
     def add_join(self, nbytes: float) -> None:
-        self.joins, self.joined_bytes = self.joins + 1, self.joined_bytes + nbytes
+        self.joins = self.joins + 1
+        self.joined_bytes = self.joined_bytes + nbytes
 
     def cost(self) -> DivisionCost:
         """Return the cost of a call that has just ended, in which all machines have had equal shares."""

@@ -117,7 +117,9 @@ class DividedBatch(WayRunner):
 
     def _survey(self, site: Site, reason: str) -> DivisionCost | None:
         """Divide the submodules in a trial pass. Return None if there are none to divide."""
-        shares, self.shares, self._is_survey = self.shares, [1] * self._mesh.size, True
+        shares = self.shares
+        self.shares = [1] * self._mesh.size
+        self._is_survey = True
         try:
             cost = saved_tensors.repeat_if_refused(lambda: self._survey_pass(site, reason))
         except PacelineError:
@@ -126,7 +128,8 @@ class DividedBatch(WayRunner):
             logger.debug("a trial of the submodules' division failed", exc_info=True)
             cost = None
         finally:
-            self.shares, self._is_survey = shares, False
+            self.shares = shares
+            self._is_survey = False
         found: DivisionCost | None = self._mesh.broadcast(cost, name="a division's cost", kind=DivisionCost | None)
         return found
 
@@ -150,7 +153,8 @@ class DividedBatch(WayRunner):
         if not self.shares or call.is_recomputation or call.fills_cache or checkpoints.is_checkpointed():
             return shared.whole(call)
         self._review_evaluation()
-        site, tally = self._site(Workload(call.function, call.arguments), call.module), Tally(self._mesh)
+        site = self._site(Workload(call.function, call.arguments), call.module)
+        tally = Tally(self._mesh)
         if not self._can_divide(site) or shared.own_inputs.differ(call):
             return shared.whole(call)
         with shared.gradients.timed(call.is_training), shared.interceptor.computing():
@@ -165,7 +169,9 @@ class DividedBatch(WayRunner):
                 return call.function(call.arguments)
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
-        shared, site, count = self._shared, self._site(work, caller), self.micro_batches
+        shared = self._shared
+        site = self._site(work, caller)
+        count = self.micro_batches
         if not (self.shares or count > 1) or not self._can_divide(site):
             return shared.whole_backward(work, scale)
         with shared.gradients.timed(), shared.interceptor.computing():
@@ -194,7 +200,8 @@ class DividedBatch(WayRunner):
         """Compute a call without gradients everywhere, if the script has read large outputs that were slow to send."""
         if self._evaluation is None:
             return
-        (body, body_s, earlier_bytes, earlier_s), self._evaluation = self._evaluation, None
+        (body, body_s, earlier_bytes, earlier_s) = self._evaluation
+        self._evaluation = None
         deliveries = self._shared.deliveries
         is_random = body.division is not None and body.division.is_random  # A training pass may need the same masks.
         if deliveries.fetched_bytes - earlier_bytes > NOTICE_BYTES and not (body.was_read or is_random):
@@ -207,8 +214,12 @@ class DividedBatch(WayRunner):
     @contextlib.contextmanager
     def _dividing_inside(self, site: Site, reason: str) -> Iterator[Tally]:
         """Surround code that every machine runs on the whole batch."""
-        shared, tally, large = self._shared, Tally(self._mesh), self.bodies.large_modules(site.module)
-        tally.is_open, tally.reason, joined = True, reason, shared.deliveries.joined
+        shared = self._shared
+        tally = Tally(self._mesh)
+        large = self.bodies.large_modules(site.module)
+        tally.is_open = True
+        tally.reason = reason
+        joined = shared.deliveries.joined
 
         def on_call(module: nn.Module, forward: Callable[..., Any], arguments: Any) -> Any:
             if not self._is_in_body and (module in large or any(map(rows.is_divided, trees.leaves(arguments)))):

@@ -148,7 +148,10 @@ class _Trials:
     def __init__(
         self, model: nn.Module, work: Workload, device: torch.device, is_inner: bool, has_micro_batches: bool
     ) -> None:
-        self._model, self._work, self._device, self._is_inner = model, work, device, is_inner
+        self._model = model
+        self._work = work
+        self._device = device
+        self._is_inner = is_inner
         self._layers = [] if has_micro_batches else batch_norm.training_layers(model)
         layer_names = [name for name, each in model.named_modules() if each in self._layers]
         self._counters = {f"{name}.num_batches_tracked".removeprefix(".") for name in layer_names}
@@ -220,12 +223,15 @@ class _Trials:
     def _has_large_children(self, trackers: Sequence[RowTracker]) -> bool:
         large = submodules.large_modules(self._model)
         called = [each for each in trackers[0].children if each in large]
-        weights, total = sum(map(submodules.count_weights, set(called))), submodules.count_weights(self._model)
+        weights = sum(map(submodules.count_weights, set(called)))
+        total = submodules.count_weights(self._model)
         is_slow = all(each.own_s > max(MAX_OWN_S, each.total_s / 2) for each in trackers)
         return 0 < len(called) <= MAX_CHILDREN and weights >= MIN_CHILD_WEIGHTS * total and not is_slow
 
     def _run(self, batched: list[int], rows: slice, baseline: Baseline, reference: RowTracker | None) -> _Trial:
-        model, work, device = self._model, self._work, self._device
+        model = self._model
+        work = self._work
+        device = self._device
         flow = Dataflow({}, PART_DRAW if rows.start and not work.is_loss else WHOLE_DRAW)
         tracker = RowTracker(rows.stop - rows.start, reference)
         self._sizes.append([])

@@ -32,7 +32,8 @@ def as_divided(
     """
     if not randomness.are_generators_alike():
         raise ModelError("the machines' devices draw different random numbers in it")
-    batch, recordings = rows.for_trial(work.batch), []
+    batch = rows.for_trial(work.batch)
+    recordings = []
     for rank, part in enumerate(work.parts):
         with (
             restoring(),

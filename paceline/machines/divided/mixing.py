@@ -114,12 +114,18 @@ class RowTracker(kernels.OperatorMode):
 
     def __init__(self, rows: int, reference: RowTracker | None = None, blocks: Collection[nn.Module] = ()) -> None:
         super().__init__()
-        self.culprit, self.has_read, self.has_counted = "", False, False
+        self.culprit = ""
+        self.has_read = False
+        self.has_counted = False
         self.has_outside_graph = False
-        self.mixed_block, self._blocks = "", set(blocks)
-        self.own_bytes, self.own_s, self.total_s = 0, 0.0, 0.0
+        self.mixed_block = ""
+        self._blocks = set(blocks)
+        self.own_bytes = 0
+        self.own_s = 0.0
+        self.total_s = 0.0
         self.children: list[nn.Module] = []
-        self._rows, self._reference = rows, reference
+        self._rows = rows
+        self._reference = reference
         self._larger_rows: int = reference._rows if reference else rows  # noqa: SLF001
         self._shapes: dict[Hashable, _Shapes] = {}
         self._counts = Counter[Hashable]()
@@ -173,7 +179,8 @@ class RowTracker(kernels.OperatorMode):
 
     def _label(self, tensor: Any, level: Level, is_view: bool) -> None:
         if level and is_plain(tensor):
-            levels, key = self._levels.setdefault(tensor.untyped_storage(), {}), _view(tensor) if is_view else None
+            levels = self._levels.setdefault(tensor.untyped_storage(), {})
+            key = _view(tensor) if is_view else None
             levels[key] = max(level, levels.get(key, 0))
 
     def _enter(self, module: nn.Module, _: Any) -> None:

@@ -180,13 +180,16 @@ class ForwardPass(DividedPass):
     """A call whose output the calling code differentiates later. Call `start`, and then `finish`."""
 
     def start(self, audits: Audits) -> None:
-        batch, batched, rank = self._work.batch, self._division.batched, self._channel.rank
+        batch = self._work.batch
+        batched = self._division.batched
+        rank = self._channel.rank
         self._inputs: list[tuple[Tensor, bool, bool]] = []
         """Each leaf that collects an input's gradient, whether it has rows, and whether those were divided."""
         leaves = trees.leaves(batch)
         for index, leaf in enumerate(leaves):
             if isinstance(leaf, Tensor):
-                has_rows, is_divided = index in batched, rows.is_divided(leaf)
+                has_rows = index in batched
+                is_divided = rows.is_divided(leaf)
                 own = rows.own_rows(leaf, 0, self._sizes, rank) if has_rows else rows.plain(leaf)
                 if leaf.requires_grad and torch.is_grad_enabled():
                     self._inputs.append((own := own.detach().requires_grad_(), has_rows, has_rows and is_divided))
@@ -195,7 +198,8 @@ class ForwardPass(DividedPass):
             by_rank = self._compute(trees.with_leaves(batch, leaves), audits, self._describe)
         if self.problem:
             return
-        rules, leaves = self._division.rules, trees.leaves(self._output)
+        rules = self._division.rules
+        leaves = trees.leaves(self._output)
         if any(len(each) != len(rules) for each in by_rank):
             self.problem = UNLIKE_OUTPUTS
             return
@@ -223,7 +227,8 @@ class ForwardPass(DividedPass):
 
     def finish(self, summed: Callable[[bool], AbstractContextManager[None]]) -> Any:
         """Return the output. `summed` surrounds the backward pass, and takes whether the graph is kept."""
-        trained, tally = [each for each in self._parts.values() if each.requires_grad], self._tally
+        trained = [each for each in self._parts.values() if each.requires_grad]
+        tally = self._tally
         if trained and (joined_inputs := [each for each, _, is_divided in self._inputs if not is_divided]):
             tally.add_join(sum(each.nbytes for each in joined_inputs) * sum(self._sizes) / max(self._sizes))
 
@@ -242,7 +247,10 @@ class ForwardPass(DividedPass):
         )
         joined = dict(zip(trained, attached, strict=True))
         values = {index: joined[each] if each in joined else each.joined() for index, each in self._parts.items()}
-        output, self._output, self._terms, self._parts = self._output, None, [], {}
+        output = self._output
+        self._output = None
+        self._terms = []
+        self._parts = {}
         return trees.with_leaves(output, [values.get(i, leaf) for i, leaf in enumerate(trees.leaves(output))])
 
     def _input_gradients(self) -> list[Tensor | None]:
@@ -268,7 +276,8 @@ class ForwardPass(DividedPass):
         return found
 
     def _fetched(self, rule: Rule, own: Tensor, is_output: bool = True) -> Values:
-        channel, tally = self._channel, self._tally
+        channel = self._channel
+        tally = self._tally
         return self._deliveries.fetched(
             lambda: _join(rule, channel.all_gather(own)), is_read=lambda: is_output and not tally.is_open
         )
@@ -288,13 +297,18 @@ class _Output:
     ) -> None:
         self._sent, have_graphs, self._values, self._counts = zip(*by_rank, strict=True)
         self.requires_grad = any(have_graphs)
-        self._fetched, self._rank, self._rule, self._own, self._terms = fetched, rank, rule, own, terms
+        self._fetched = fetched
+        self._rank = rank
+        self._rule = rule
+        self._own = own
+        self._terms = terms
         self.is_partial = rule == "same" or not all(have_graphs) or not all(map(all, self._counts))
         """Whether some machine differentiates less than the others."""
 
     @property
     def can_join(self) -> bool:
-        rule, sent = self._rule, self._sent
+        rule = self._rule
+        sent = self._sent
         if rule == "mean":
             return bool(self._counts[0]) and len(set(map(len, self._counts))) == 1
         forms = {(x.dtype, *(-1 if dim == rule else size for dim, size in enumerate(x.shape))) for x in sent}
@@ -304,7 +318,8 @@ class _Output:
 
     def joined(self) -> Tensor:
         """Return a new tensor without a graph. A large one is sent when it is first used."""
-        rule, own = self._rule, self._own.detach()
+        rule = self._rule
+        own = self._own.detach()
         if rule == "mean":
             return weighted_mean(self._values, self._counts).to(own.device, own.dtype)
         if all(isinstance(each, Tensor) for each in self._sent):
@@ -315,7 +330,9 @@ class _Output:
 
     def roots(self, gradient: Tensor) -> Roots:
         """Return this machine's tensors with their gradients. All machines call this."""
-        rule, rank, own = self._rule, self._rank, self._own
+        rule = self._rule
+        rank = self._rank
+        own = self._own
         if isinstance(rule, int):
             gradient = rows.own_rows(gradient, rule, [each.shape[rule] for each in self._sent], rank)
         else:
@@ -329,7 +346,8 @@ class _Output:
         return [(term.mean, gradient.to(term.mean) * (term.factor * share)) for term, share in pairs if share]
 
     def release(self) -> None:
-        self._own, self._terms = self._own.new_empty(0), []
+        self._own = self._own.new_empty(0)
+        self._terms = []
 
 
 def _join(rule: Rule, parts: Sequence[Tensor]) -> Tensor:
@@ -364,7 +382,9 @@ class LossPass(DividedPass):
         self._count = count
 
     def start(self, audits: Audits) -> None:
-        work, batched, rank = self._work, self._division.batched, self._channel.rank
+        work = self._work
+        batched = self._division.batched
+        rank = self._channel.rank
         ranges = micro_ranges(work.parts, self._count)
         self._weights = [[work.weigh(batched, each) for each in own] for own in ranges]
         self._batches = (take_rows(work.batch, batched, each) for each in ranges[rank])
@@ -375,12 +395,16 @@ class LossPass(DividedPass):
 
     def finish(self, summed: script_graph.GradientScope, scale: Callable[[Tensor], Tensor]) -> Tensor:
         """Accumulate the gradient of the batch's mean loss, and return that loss."""
-        work, channel, total = self._work, self._channel, sum(map(sum, self._weights))
-        own, differentiate = [], functools.partial(self._differentiate, is_partial=not all(map(all, self._weights)))
+        work = self._work
+        channel = self._channel
+        total = sum(map(sum, self._weights))
+        own = []
+        differentiate = functools.partial(self._differentiate, is_partial=not all(map(all, self._weights)))
         with torch_preserved(channel.device), summed(trees.differentiable(work.batch)):
             randomness.set_state(self._state, channel.device)
             for share in (weight / (total or 1) for weight in self._weights[channel.rank]):
-                loss, roots = self._first.pop() if self._first else work.function(next(self._batches)), []
+                loss = self._first.pop() if self._first else work.function(next(self._batches))
+                roots = []
                 if share or not total:  # A mean of no tokens is NaN.
                     own.append(loss.detach() * share)
                     roots = [(scaled := scale(loss * share), torch.ones_like(scaled))]

@@ -25,7 +25,8 @@ class Replay:
 
     def __init__(self, shared: SharedModel, function: Callable[..., Any], arguments: Any, snapshot: Snapshot) -> None:
         device = shared.mesh.device
-        self._shared, self._snapshot = shared, snapshot
+        self._shared = shared
+        self._snapshot = snapshot
         self._call: tuple[Callable[..., Any], Any, Any] | None = function, arguments, randomness.current_state(device)
         self._versions = versions_of(arguments)
         self._autocast = torch.get_autocast_dtype(device.type), torch.is_autocast_enabled(device.type)
@@ -35,7 +36,9 @@ class Replay:
 
     def release(self, obstacle: str) -> None:
         """Drop the arguments. `obstacle` says why the pass cannot be replayed any more."""
-        self._call, self._tensors, self._obstacle = None, None, obstacle
+        self._call = None
+        self._tensors = None
+        self._obstacle = obstacle
 
     def __call__(self, creates_graph: bool) -> list[Tensor]:
         """Return the tensors of the output. Raises ModelError if they would not be the same as before."""

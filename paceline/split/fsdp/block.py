@@ -48,7 +48,10 @@ class ShardedBlock:
         collectives: Collectives,
         on_backward: Callable[[], None],
     ) -> None:
-        self._name, self._slots, self._collectives, self._on_backward = name, slots, collectives, on_backward
+        self._name = name
+        self._slots = slots
+        self._collectives = collectives
+        self._on_backward = on_backward
         self.call = f"block {name}"
         """What the ranks announce before they gather this block."""
         self._gathered: list[nn.Parameter] = []

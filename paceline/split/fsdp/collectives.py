@@ -31,9 +31,13 @@ class Collectives:
     """
 
     def __init__(self, mesh: TorchMesh, weight: Callable[[], float]) -> None:
-        self.size, self.index, self.device = mesh.parallel.fsdp, mesh.index("fsdp"), mesh.device
-        self._stage, self._weight = mesh.stage, weight
-        self._group, self._ranks = mesh.group("fsdp"), mesh.ranks("fsdp")
+        self.size = mesh.parallel.fsdp
+        self.index = mesh.index("fsdp")
+        self.device = mesh.device
+        self._stage = mesh.stage
+        self._weight = weight
+        self._group = mesh.group("fsdp")
+        self._ranks = mesh.ranks("fsdp")
         self._others = [index for index in range(self.size) if index != self.index]
         self._own_weight = 1.0
         self._shares = [1 / self.size] * self.size

@@ -45,7 +45,8 @@ class WriteGuard:
     """Notices writes to the gathered copy of a parameter, also through `.data`. The shards would not see them."""
 
     def __init__(self, name: str, gathered: Tensor) -> None:
-        self._name, self._gathered = name, gathered
+        self._name = name
+        self._gathered = gathered
         self._alias = aliases[id(gathered)] = Alias(gathered)
         self.start()
 

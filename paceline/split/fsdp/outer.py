@@ -30,7 +30,9 @@ class OuterParameter:
     """
 
     def __init__(self, slot: Slot, mesh: DeviceMesh, collectives: Collectives, on_backward: Callable[[], None]) -> None:
-        self.slot, self._collectives, self._on_backward = slot, collectives, on_backward
+        self.slot = slot
+        self._collectives = collectives
+        self._on_backward = on_backward
         self.gradient: Tensor | None = None
         whole = slot.parameter
         self._tensor_layout = (whole.device_mesh, whole.placements) if isinstance(whole, DTensor) else None
@@ -58,13 +60,17 @@ class OuterParameter:
 
     def release(self) -> None:
         """Put the shard back. The copy lives on until the operations that have saved it are differentiated."""
-        guards, self._guards, self.slot.parameter = self._guards, [], self._sharded
+        guards = self._guards
+        self._guards = []
+        self.slot.parameter = self._sharded
         for guard in guards:
             guard.check()
 
     def reduce(self) -> None:
         """Add the weighted mean of the ranks' gradients to the shard's gradient."""
-        local, whole, self.gradient = to_local(self._sharded), self.gradient, None
+        local = to_local(self._sharded)
+        whole = self.gradient
+        self.gradient = None
         rows = self._rows_per_rank * self._collectives.size
         if whole is None:
             whole = local.new_zeros(rows, *self._row_shape)
@@ -93,6 +99,7 @@ class OuterParameter:
         return DTensor.from_local(local, *self._tensor_layout) if self._tensor_layout else local
 
     def _take_gradient(self, leaf: Tensor) -> None:
-        gradient, leaf.grad = dense_gradient(leaf), None
+        gradient = dense_gradient(leaf)
+        leaf.grad = None
         self.gradient = gradient if self.gradient is None else self.gradient.add_(gradient)
         self._on_backward()

@@ -47,16 +47,19 @@ class StageQueue(BackwardQueue):
     """
 
     def __init__(self, weights: WeightGradients, record: Callable[[float, float], None]) -> None:
-        self.weights, self._record = weights, record
+        self.weights = weights
+        self._record = record
         self.runners: list[LinkStageRunner] = []
         self.separate: dict[int, dict[Tensor, Tensor | None]] = {}
         self.plan: Plan | None = None
-        self.extra_in_flight, self.max_extra = Counter[int](), float("inf")
+        self.extra_in_flight = Counter[int]()
+        self.max_extra = float("inf")
         self.sums_weights = False
 
     def spend(self, spare_bytes: float, micro_batch_bytes: float, weight_bytes: float) -> None:
         """Divide spare memory equally among deferred gradients, further micro-batches and packed weights."""
-        self.weights.limit_bytes, self.max_extra = spare_bytes / 3, spare_bytes / 3 / (micro_batch_bytes or 1)
+        self.weights.limit_bytes = spare_bytes / 3
+        self.max_extra = spare_bytes / 3 / (micro_batch_bytes or 1)
         self.weights.layouts.is_enabled = spare_bytes / 3 > MEMORY_FACTOR * weight_bytes
 
     def __len__(self) -> int:
@@ -101,13 +104,16 @@ class StageQueue(BackwardQueue):
             self.weights.finish()
 
     def end_gradients(self) -> None:
-        start_s, self.plan = time.time(), None
+        start_s = time.time()
+        self.plan = None
         self.weights.finish()
         self.weights.layouts.clear()
         self._record(start_s, time.time())
 
     def discard(self) -> None:
-        self.runners, self.separate, self.plan = [], {}, None
+        self.runners = []
+        self.separate = {}
+        self.plan = None
         self.weights.discard()
         self.weights.layouts.clear()
 
@@ -138,7 +144,9 @@ class LinkStageRunner(StageRunner):
 
     def run(self, order: Order) -> None:
         """Run the forward tasks, and queue the backward tasks."""
-        queue, mesh, self._order = self._queue, self.channel.mesh, order
+        queue = self._queue
+        mesh = self.channel.mesh
+        self._order = order
         if order != "backward" and self._is_training:
             later_stages = len(self.stages) - 1 - min(self._own, default=0)
             mesh.wait(lambda: queue.has_room(later_stages, len(self.work.parts)))
@@ -172,7 +180,8 @@ class LinkStageRunner(StageRunner):
         """Return the most urgent forward task that is ready. It feeds other ranks, so it precedes backward tasks."""
         ready = [stage for stage in self._own if self.is_ready("forward", stage)]
         admitted = [stage for stage in ready if self._order != "1f1b" or self._has_room(stage)]
-        extra, limit = self._queue.extra_in_flight, self._queue.max_extra
+        extra = self._queue.extra_in_flight
+        limit = self._queue.max_extra
         is_idle = not admitted and self._queue.next_task() is None
         if is_idle and (admitted := [stage for stage in ready if extra[stage] + 1 <= limit][:1]):
             extra[admitted[0]] += 1
@@ -183,7 +192,8 @@ class LinkStageRunner(StageRunner):
         return in_flight < len(self.stages) - stage + self._queue.extra_in_flight[stage]
 
     def is_ready(self, direction: Direction, stage: int) -> bool:
-        count, forwards = len(self.work.parts), self._done["forward"][stage]
+        count = len(self.work.parts)
+        forwards = self._done["forward"][stage]
         if self._done[direction][stage] == count:
             return False
         if (source := self._neighbour(stage, -1 if direction == "forward" else 1)) is not None:
@@ -198,9 +208,11 @@ class LinkStageRunner(StageRunner):
     def _run_task(self, task: Task) -> None:
         direction, stage, _ = task
         step = 1 if direction == "forward" else -1
-        source, target = self._neighbour(stage, -step), self._neighbour(stage, step)
+        source = self._neighbour(stage, -step)
+        target = self._neighbour(stage, step)
         received = None if source is None else self.channel.receive(source, f"{direction} {stage}")
-        is_separate, weights = direction == "backward" and stage != self._own[-1], self._queue.weights
+        is_separate = direction == "backward" and stage != self._own[-1]
+        weights = self._queue.weights
         with (
             self._separate_gradients(stage) if is_separate else contextlib.nullcontext(),
             weights.deferring(direction == "backward", self._shared if is_separate else ()),

@@ -54,10 +54,14 @@ def run_forward_on_last_stage(
     shared: SharedModel, runner: StageRunner, call: Call, forecast: Forecast, summed_gradients: GradientScope
 ) -> Any:
     """Like `run_forward`, for a plan with a self-contained end. The other ranks need not wait for that end."""
-    channel, owner, state = runner.channel, runner.stages[-1].rank, forecast.state
-    inputs, shapes = trees.differentiable(runner.work.batch), outputs.shapes_of(call.arguments)
+    channel = runner.channel
+    owner = runner.stages[-1].rank
+    state = forecast.state
+    inputs = trees.differentiable(runner.work.batch)
+    shapes = outputs.shapes_of(call.arguments)
     runner.run("forward")
-    layout, joined = gradient_layout(runner), join_results(runner)
+    layout = gradient_layout(runner)
+    joined = join_results(runner)
     roots: list[Tensor] = []
     leaves: list[Tensor] | None = trees.differentiable(joined)
 
@@ -66,7 +70,8 @@ def run_forward_on_last_stage(
         if (own := leaves) is None:
             raise script_graph.second_backward_error("a pipeline")
         channel.loss_record.add(gradients[index] for index in sorted(gradients))
-        pairs, leaves = [(roots[index], script_graph.plain(each)) for index, each in gradients.items() if roots], None
+        pairs = [(roots[index], script_graph.plain(each)) for index, each in gradients.items() if roots]
+        leaves = None
         with summed_gradients(inputs):
             with (
                 shared.gradients.computing(),

@@ -159,7 +159,8 @@ class Probe:
         )
         if self._placement.keeps_spares and self._placement.spares.are_lasting:
             trial.borrow = self._placement.borrowed
-        model, device = self._placement.model, self._channel.device
+        model = self._placement.model
+        device = self._channel.device
         with (
             trial_pass(model, device, carries_over=True) as trial.changes,
             full_precision(device),
@@ -179,7 +180,8 @@ class Probe:
         calls = [Call(unit, collected=keys) for unit, keys in zip(flow.units, flow.collected, strict=True)]
         plan = Plan(calls, batched, is_random=False)
         reads: set[tuple[Source, int]] = set()
-        own, kind = (flow.reads, flow.mutated, flow.is_random), tuple[set[tuple[Source, int]], set[int], bool]
+        own = (flow.reads, flow.mutated, flow.is_random)
+        kind = tuple[set[tuple[Source, int]], set[int], bool]
         for seen, mutated, is_random in self._channel.mesh.all_gather("pipeline dataflow", own, kind):
             reads |= seen
             plan.is_random |= is_random
@@ -222,9 +224,13 @@ class _Trial:
         self.changes = Changes()
         self.flaw: Flaw | None = None
         self.loss = comparison.Loss(math.nan, [])
-        self._channel, self._consensus, self._stop, self._keeps_outputs = channel, consensus, stop, keeps_outputs
+        self._channel = channel
+        self._consensus = consensus
+        self._stop = stop
+        self._keeps_outputs = keeps_outputs
         self.borrow: Callable[[Unit, torch.device], contextlib.AbstractContextManager[None]] | None = None
-        self._owner, self._is_sendable = 0, False
+        self._owner = 0
+        self._is_sendable = False
         self._hooked_outputs: list[tuple[str, weakref.ref[Any]]] = []
 
     def run(self, function: Callable[[Any], Any], batch: Any, is_loss: bool) -> None:
@@ -245,7 +251,9 @@ class _Trial:
         self.flow.read(self.flow.sources(trees.tensors((result, attributes))), END)
 
     def __call__(self, invocation: Invocation) -> Any:
-        unit, flow, output = invocation.unit, self.flow, None
+        unit = invocation.unit
+        flow = self.flow
+        output = None
         flow.units.append(unit)
         flow.collected.append(frozenset(huggingface.collected_outputs()))
         self._owner = self._owner if unit.rank is None else unit.rank

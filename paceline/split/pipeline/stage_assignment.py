@@ -134,10 +134,14 @@ class StageAssignment:
         Raises:
             ModelError: The stages do not fit in the machines' memory.
         """
-        placement, memory, called = self._placement, self._memory, {call.unit for call in plan.calls}
+        placement = self._placement
+        memory = self._memory
+        called = {call.unit for call in plan.calls}
         if self.is_settled or called.isdisjoint(placement.blocks):
             return False
-        self.is_settled, cuts, has_own_cuts = True, placement.cuts, bool(self._parallel.cuts)
+        self.is_settled = True
+        cuts = placement.cuts
+        has_own_cuts = bool(self._parallel.cuts)
         if memory is not None:
             self._balancer.measure_activations(work, plan, not work.is_loss or self._parallel.schedule == "gpipe")
             self.may_move |= self._is_restored and not has_own_cuts and not memory.fits(placement, cuts)
@@ -145,7 +149,8 @@ class StageAssignment:
             cuts = self._balancer.choose_cuts(work, plan)
         if memory is not None:
             memory.check(placement, cuts, has_own_cuts)
-        self.may_move, placement.keeps_spares = False, placement.keeps_spares and placement.spares.are_lasting
+        self.may_move = False
+        placement.keeps_spares = placement.keeps_spares and placement.spares.are_lasting
         if cuts != placement.cuts:
             self._moves.move(lambda: placement.assign(cuts))
         placement.spares.release()
@@ -156,7 +161,8 @@ class StageAssignment:
         if (memory := self._memory) is None:
             return
         placement = self._placement
-        spare_bytes, held_bytes = memory.spare_bytes(placement), sum(p.nbytes for p in placement.model.parameters())
+        spare_bytes = memory.spare_bytes(placement)
+        held_bytes = sum(p.nbytes for p in placement.model.parameters())
         queue.spend(spare_bytes, memory.micro_batch_bytes(), held_bytes)
         if spare_bytes > memory.needs(placement, placement.cuts)[mesh.rank]:
             memory.set_ample()
@@ -221,7 +227,9 @@ class Balancer:
 
     def measure_activations(self, work: Workload, plan: Plan, holds_whole_batch: bool) -> None:
         """Tell the memory plan what autograd keeps for one micro-batch, and how many each rank holds."""
-        memory, mesh, stages = self._memory, self._mesh, plan.stages()
+        memory = self._memory
+        mesh = self._mesh
+        stages = plan.stages()
         assert memory is not None
         kept: dict[str, float] = defaultdict(float)
         outputs: list[int] = []
@@ -268,7 +276,8 @@ class Balancer:
         self, work: Workload, plan: Plan, handler: Callable[[Invocation], Any], is_timed: bool = False
     ) -> tuple[int, float]:
         """Run the whole model on this rank. Return the number of rows that it got, and the time at which it ended."""
-        placement, device = self._placement, self._mesh.device
+        placement = self._placement
+        device = self._mesh.device
         # Code after the blocks, such as a batch norm, may need more rows than a micro-batch has.
         rows = work.parts[0] if work.is_loss else slice(0, min(max(2, work.parts[0].stop), work.parts[-1].stop))
         with (
@@ -297,7 +306,8 @@ def best_cuts(
     >>> best_cuts([1] * 6, 2, [0, 0], [1, 2], [Room([[10] * 6] * 2, free=[25, 100])])
     (2,)
     """
-    ranks, sums = len(fixed), [0.0, *accumulate(costs)]
+    ranks = len(fixed)
+    sums = [0.0, *accumulate(costs)]
     # A room that is too small in total is not worth a search.
     rooms = [*(x for x in rooms[:-1] if sum(map(min, zip(*x.sizes, strict=True))) <= sum(x.free)), *rooms[-1:]]
     for room in rooms or [Room([[0.0] * len(costs)] * ranks, [0.0] * ranks)]:
@@ -306,7 +316,9 @@ def best_cuts(
         # break ties, and the stages' starts.
         best: dict[int, tuple[float, float, float, tuple[int, ...]]] = {0: (0.0, 0.0, 0.0, ())}
         for stage in range(stages):
-            rank, previous, best = stage % ranks, best, {}
+            rank = stage % ranks
+            previous = best
+            best = {}
             for start, (excess, longest, squares, starts) in previous.items():
                 for end in range(start + 1, len(sums)):
                     time = (sums[end] - sums[start]) * slowdowns[rank] + fixed[rank] * ranks / stages

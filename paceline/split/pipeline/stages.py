@@ -98,7 +98,8 @@ class StageRunner:
 
     def run(self, order: Order) -> None:
         channel = self.channel
-        ranks, costs = tuple(stage.rank for stage in self.stages), tuple(stage.cost for stage in self.stages)
+        ranks = tuple(stage.rank for stage in self.stages)
+        costs = tuple(stage.cost for stage in self.stages)
         program = build_schedule(order, ranks, len(self.work.parts), costs).get(channel.rank, [])
         inputs: dict[Task, Future[Any]] = {}
         outputs: dict[Task, Any] = {}
@@ -202,7 +203,8 @@ class Replay:
             raise ModelError(
                 f"{what}, which a pipeline cannot divide", f"pass use_reentrant=False, or {CHECKPOINT_FIX}"
             )
-        call, is_known = self._calls[index], index < len(self._known)
+        call = self._calls[index]
+        is_known = index < len(self._known)
         if output_name := huggingface.find_unplanned_output(call.collected):
             what = f"forward() or loss_fn starts to ask for output_{output_name} after its first call"
             self._mesh.on_wrong_step(f"{what}, and a pipeline has planned without them", huggingface.ASK_ALWAYS)

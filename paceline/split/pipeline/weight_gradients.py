@@ -72,7 +72,8 @@ class WeightGradients:
     """
 
     def __init__(self, modules: Mapping[nn.Module, type], may_defer: Callable[[Tensor], bool]) -> None:
-        self.limit_bytes, self.layouts = math.inf, WeightLayouts()
+        self.limit_bytes = math.inf
+        self.layouts = WeightLayouts()
         self.is_active = self.is_collecting = False
         self.excluded: Collection[Tensor] = ()
         self._may_defer = may_defer
@@ -87,11 +88,15 @@ class WeightGradients:
     @contextlib.contextmanager
     def deferring(self, is_backward: bool, excluded: Collection[Tensor] = ()) -> Iterator[None]:
         """Run a stage's pass. Linear layers compute the gradients of the `excluded` weights at once."""
-        self.is_active, self.is_collecting, self.excluded = True, is_backward, excluded
+        self.is_active = True
+        self.is_collecting = is_backward
+        self.excluded = excluded
         try:
             yield
         finally:
-            self.is_active, self.is_collecting, self.excluded = False, False, ()
+            self.is_active = False
+            self.is_collecting = False
+            self.excluded = ()
 
     def can_defer(self, module: nn.Module, inputs: Any) -> bool:
         """Return whether deferring this call is exact."""
@@ -150,7 +155,8 @@ class WeightGradients:
         """Compute all waiting terms, and report each gradient to paceline's hooks."""
         while self._products:
             self.compute_one()
-        lookups, self._lookups = self._lookups, []
+        lookups = self._lookups
+        self._lookups = []
         for term in lookups:
             with self._adding(term) as weight:
                 weight.grad = torch.zeros_like(weight) if weight.grad is None else weight.grad
@@ -158,7 +164,8 @@ class WeightGradients:
                     weight.grad.index_add_(0, term.left, term.right)
                 else:
                     weight.grad.index_put_((term.left,), term.right, accumulate=True)
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for weight in changed:
             for hook in accumulation_hooks(weight):
                 hook(weight)
@@ -166,7 +173,9 @@ class WeightGradients:
     def discard(self) -> None:
         """Drop the terms of a pass that has failed."""
         self._products.clear()
-        self._lookups, self._changed, self._bytes = [], {}, 0
+        self._lookups = []
+        self._changed = {}
+        self._bytes = 0
 
     @contextlib.contextmanager
     def _adding(self, term: Term) -> Iterator[Tensor]:
@@ -195,7 +204,8 @@ class _DeferringLinear(_Deferring):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if len(args) != 1 or kwargs or not self._gradients.can_defer(self.module, args[0]) or not args[0].numel():
             return self.__wrapped__(*args, **kwargs)
-        inputs, module = args[0], self.module
+        inputs = args[0]
+        module = self.module
         rows = inputs.reshape(-1, inputs.shape[-1])  # The product must be no view, so that it can be changed in place.
         product = _Product.apply(rows, module.weight, module.bias, isinstance(module, nn.Linear), self._gradients)
         return product.view(*inputs.shape[:-1], -1)
@@ -226,12 +236,15 @@ class _Product(torch.autograd.Function):
         ctx: Any, rows: Tensor, weight: Tensor, bias: Tensor | None, is_transposed: bool, gradients: WeightGradients
     ) -> Tensor:
         ctx.save_for_backward(rows, weight)
-        ctx.weight, ctx.is_transposed, ctx.gradients = weight, is_transposed, gradients
+        ctx.weight = weight
+        ctx.is_transposed = is_transposed
+        ctx.gradients = gradients
         return gradients.layouts.multiply(rows, weight.T if is_transposed else weight, bias)
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        (rows, weight), gradients = ctx.saved_tensors, ctx.gradients
+        (rows, weight) = ctx.saved_tensors
+        gradients = ctx.gradients
         matrix = weight if ctx.is_transposed else weight.T
         of_rows = gradients.layouts.multiply(gradient, matrix) if ctx.needs_input_grad[0] else None
         of_bias = gradient.sum(0) if ctx.needs_input_grad[2] else None
@@ -250,7 +263,9 @@ class _Lookup(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, ids: Tensor, weight: Tensor, padding: int | None, gradients: WeightGradients) -> Tensor:
         ctx.save_for_backward(ids)
-        ctx.weight, ctx.padding, ctx.gradients = weight, padding, gradients
+        ctx.weight = weight
+        ctx.padding = padding
+        ctx.gradients = gradients
         return functional.embedding(ids, weight)
 
     @staticmethod
@@ -334,7 +349,8 @@ def _is_exact(count: int, shape: tuple[int, int], is_contiguous: bool, has_bias:
     if not torch.backends.mkl.is_available():
         return False
     draw = functools.partial(torch.rand, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
-    rows, bias = draw(count, shape[0]), draw(shape[1]) if has_bias else None
+    rows = draw(count, shape[0])
+    bias = draw(shape[1]) if has_bias else None
     matrix = draw(shape) if is_contiguous else draw(shape[::-1]).T
     try:
         return _rearranged(matrix, count)(rows, bias).equal(_plain(matrix)(rows, bias))

@@ -23,7 +23,8 @@ def _are_used() -> bool:
 
 def _closures(module: nn.Module) -> list[dict[str, CellType]]:
     """Return the variables of each wrapper of a module, the outermost first."""
-    found, forward = [], vars(module).get("forward")
+    found = []
+    forward = vars(module).get("forward")
     while isinstance(forward, FunctionType) and forward.__code__.co_qualname.endswith(WRAPPER):
         found.append(dict(zip(forward.__code__.co_freevars, forward.__closure__ or (), strict=True)))
         forward = found[-1]["orig_forward"].cell_contents
@@ -39,7 +40,8 @@ def record(block: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         raise ModelError(f"{what}, which needs transformers 5.2 or later", f"upgrade it, or {WITHOUT_STAGES}")
     if closures := _closures(block):
         cell = closures[-1]["orig_forward"]
-        forward, cell.cell_contents = cell.cell_contents, lambda *_: output
+        forward = cell.cell_contents
+        cell.cell_contents = lambda *_: output
         try:
             block.forward(*args)
         finally:

@@ -115,7 +115,10 @@ class _Kernels:
     """
 
     def __init__(self, mesh: RankMesh, uses_host: bool, portable: Collection[str], cause: str) -> None:
-        self._mesh, self._uses_host, self._portable, self._cause = mesh, uses_host, portable, cause
+        self._mesh = mesh
+        self._uses_host = uses_host
+        self._portable = portable
+        self._cause = cause
         self._stand_ins: dict[int, tuple[int, torch.Generator]] = {}
 
     @contextlib.contextmanager
@@ -128,7 +131,8 @@ class _Kernels:
             yield
 
     def _draw(self, operator: Any, keys: Any, /, *args: Any, **kwargs: Any) -> Any:
-        schema, name = schema_of(operator).arguments, operator.overloadpacket.__name__.rstrip("_")
+        schema = schema_of(operator).arguments
+        name = operator.overloadpacket.__name__.rstrip("_")
         given = {each.name: each.default_value for each in schema}
         given |= dict(zip(given, args, strict=False)) | kwargs
         device = next((each.device for each in trees.tensors(given) if not each.is_cpu), None)
@@ -160,7 +164,8 @@ class _Kernels:
 
         The device's generator gets a new seed at each draw, so that even seeding it with its first seed shows.
         """
-        key, seed = address_of(generator), generator.initial_seed()
+        key = address_of(generator)
+        seed = generator.initial_seed()
         expected, host = self._stand_ins.get(key, (None, None))
         if host is None or seed != expected:
             host = torch.Generator().manual_seed(seed)

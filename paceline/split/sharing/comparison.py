@@ -111,5 +111,6 @@ def is_close(expected: Any, found: Any, tolerance: float) -> bool:
     error = size = 0.0
     for pair in zip(*(each.to_dense().reshape(-1).split(CHUNK_ELEMENTS) for each in (expected, found)), strict=True):
         one, other = (each.detach().to(dtype).nan_to_num(0, 0, 0) for each in pair)
-        error, size = math.hypot(error, (one - other).norm()), math.hypot(size, one.norm())
+        error = math.hypot(error, (one - other).norm())
+        size = math.hypot(size, one.norm())
     return not error > tolerance * size

@@ -61,7 +61,8 @@ class Dataflow(ConstantDraws):
         self.drawn: list[str] = []
         self._owned = {id(parameter): name for name, parameter in owned.items()}
         self._scalar_draw = scalar_draw
-        self._sources, self._producers = WeakIdKeyDictionary(), WeakIdKeyDictionary()
+        self._sources = WeakIdKeyDictionary()
+        self._producers = WeakIdKeyDictionary()
         self._call: int | None = None
         self._allowed: set[int] = set()
         self._owned_memory = {id(_storage(parameter)): parameter for parameter in owned.values()}
@@ -76,12 +77,14 @@ class Dataflow(ConstantDraws):
     @contextlib.contextmanager
     def inside_unit(self, arguments: Any) -> Iterator[None]:
         """Attribute operations to the latest call."""
-        self._call, self._allowed = len(self.units) - 1, set(map(id, self.units[-1].module.parameters()))
+        self._call = len(self.units) - 1
+        self._allowed = set(map(id, self.units[-1].module.parameters()))
         self._argument_sources = self.sources(trees.tensors(arguments))
         try:
             yield
         finally:
-            self._call, self._allowed = None, set()
+            self._call = None
+            self._allowed = set()
 
     def label_output(self, output: Any) -> None:
         """Mark the latest call's output, whose tensors must have their own storages."""

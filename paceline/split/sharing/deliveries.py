@@ -28,8 +28,10 @@ class Delivery:
     """One message. `on_arrival` turns it into the result."""
 
     def __init__(self, topic: str, receive_next: Callable[[], None], on_arrival: Callable[[Any], Any]) -> None:
-        self.topic, self.has_arrived = topic, False
-        self._receive_next, self._on_arrival = receive_next, on_arrival
+        self.topic = topic
+        self.has_arrived = False
+        self._receive_next = receive_next
+        self._on_arrival = on_arrival
         self._result: Any = None
 
     def result(self) -> Any:
@@ -38,7 +40,8 @@ class Delivery:
         return self._result
 
     def accept(self, message: Any) -> None:
-        self.has_arrived, on_arrival = True, self._on_arrival
+        self.has_arrived = True
+        on_arrival = self._on_arrival
         del self._on_arrival
         self._result = on_arrival(message)
 
@@ -59,8 +62,11 @@ class Deliveries:
 
     def __init__(self, channel: LinkChannel, has_one_sender: Callable[[], bool]) -> None:
         self._has_one_sender = has_one_sender
-        self.channel, self.fetched_bytes, self.waits = channel, 0, 0
-        self.fetched_s, self.joined = 0.0, (0, 0)
+        self.channel = channel
+        self.fetched_bytes = 0
+        self.waits = 0
+        self.fetched_s = 0.0
+        self.joined = (0, 0)
         self._expected = defaultdict[int, deque[Delivery]](deque)
         self._holders: dict[tuple[int, ...], Holder] = {}
         self._latest: Delivery | None = None
@@ -100,7 +106,8 @@ class Deliveries:
     @contextlib.contextmanager
     def unreported(self) -> Iterator[None]:
         """Surround fetches that are paceline's own choice, and not the script's."""
-        before, self._has_warned = (self.fetched_bytes, self._has_warned), True
+        before = (self.fetched_bytes, self._has_warned)
+        self._has_warned = True
         try:
             yield
         finally:
@@ -118,14 +125,16 @@ class Deliveries:
         is_read: Callable[[], bool] = lambda: True,
     ) -> Values:
         """Return values that all machines `collect` together at their first use. The script's use `is_read`."""
-        mesh, machines = self.channel.mesh, list(self.channel.mesh.machines)
+        mesh = self.channel.mesh
+        machines = list(self.channel.mesh.machines)
 
         @functools.cache
         def fetch() -> Tensor:
             if mesh.machines != machines:
                 _left()
             mesh.check_in("reading an output of the model")
-            began_s, values = time.perf_counter(), collect()
+            began_s = time.perf_counter()
+            values = collect()
             if not is_read():
                 self.joined = self.joined[0] + 1, self.joined[1] + values.nbytes
                 return values
@@ -145,7 +154,8 @@ class Deliveries:
 
 class _Holder:
     def __init__(self, deliveries: Deliveries, rank: int) -> None:
-        self.rank, self.is_here = rank, rank == deliveries.channel.rank
+        self.rank = rank
+        self.is_here = rank == deliveries.channel.rank
         self._deliveries = deliveries
         self._machines = list(deliveries.channel.mesh.machines)
 
@@ -156,7 +166,8 @@ class _Holder:
         self._deliveries.channel.loss_record.add(operands)
 
     def share(self, like: Tensor, own: Tensor | None) -> Values:
-        deliveries, channel = self._deliveries, self._deliveries.channel
+        deliveries = self._deliveries
+        channel = self._deliveries.channel
         if channel.mesh.machines != self._machines:  # Some have left, and the values exist if the holder has stayed.
             return Values(lambda: own) if own is not None else deliveries.fetched(_left)
         if like.nbytes > EAGER_BYTES:

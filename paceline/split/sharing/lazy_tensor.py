@@ -134,7 +134,9 @@ class LazyTensor(Tensor, StandIn):
         at = base if geometry is None else geometry
         with torch.inference_mode(False):  # A view of a normal tensor must not be an inference tensor.
             self = make_wrapper_subclass(cls, at.shape, at.stride(), at.storage_offset(), dtype=at.dtype, device=device)
-        self.elements, self.base, self.geometry = values, base, at
+        self.elements = values
+        self.base = base
+        self.geometry = at
         return self
 
     def __init__(self, *_: Any) -> None:
@@ -158,7 +160,9 @@ class LazyTensor(Tensor, StandIn):
         if (values := self.elements).local is None:
             with torch.inference_mode(False):
                 values.local = _copy(values.get(), self.base)
-            values.get, values.arrivals, values.own = _gone, (), None
+            values.get = _gone
+            values.arrivals = ()
+            values.own = None
         return _within(values.local, self.base, self.geometry)
 
     def reader(self) -> Callable[[], Tensor]:
@@ -177,7 +181,8 @@ class LazyTensor(Tensor, StandIn):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        kwargs, first = kwargs or {}, args[0] if args else None
+        kwargs = kwargs or {}
+        first = args[0] if args else None
         if (result := _postponed(func, args, kwargs)) is not NotImplemented:
             return result
         if torch.Tag.inplace_view in func.tags and isinstance(first, cls):
@@ -404,7 +409,9 @@ def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[La
     if not is_whole or (found := _record(func, args, kwargs, pending, 1)) is None:
         return NotImplemented
     values = target.elements
-    values.get, values.arrivals, values.depth = found[0].get, found[0].arrivals, found[0].depth
+    values.get = found[0].get
+    values.arrivals = found[0].arrivals
+    values.depth = found[0].depth
     return target
 
 

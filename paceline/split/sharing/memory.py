@@ -92,8 +92,10 @@ class MemoryPlan:
         trained = sum(each.numel() for each in model.parameters() if each.requires_grad)
         self.feedback_bytes = FEEDBACK_BYTES * trained if has_feedback else 0
         self.activations: dict[Unit, float] = {}
-        self.in_flight, self.loss_bytes = [0] * mesh.size, [0.0] * mesh.size
-        self._mesh, self.is_ample = mesh, False
+        self.in_flight = [0] * mesh.size
+        self.loss_bytes = [0.0] * mesh.size
+        self._mesh = mesh
+        self.is_ample = False
         self.state_bytes: Callable[[], int] = lambda: 0
         copies = {
             parameter: parameter.requires_grad * (1 + state)
@@ -150,7 +152,8 @@ class MemoryPlan:
 
     def bytes_by_unit(self, placement: Placement) -> tuple[dict[Unit | None, float], dict[Unit | None, float]]:
         """Return each unit's weights with gradients and state, and its gradients alone. None is the outer code."""
-        weights, gradients = defaultdict[Unit | None, float](float), defaultdict[Unit | None, float](float)
+        weights = defaultdict[Unit | None, float](float)
+        gradients = defaultdict[Unit | None, float](float)
         for name, nbytes in self._weights.items():
             weights[placement.owner(name)] += nbytes
             gradients[placement.owner(name)] += self._gradients[name]
@@ -159,7 +162,8 @@ class MemoryPlan:
     def rooms(self, placement: Placement) -> list[Room]:
         """Return what `best_cuts` needs to know about memory, for each of the `MARGINS`."""
         weights, _ = self.bytes_by_unit(placement)
-        sizes, fixed = [], []
+        sizes = []
+        fixed = []
         for rank, count in enumerate(self.in_flight):
             need = {unit: weights[unit] + count * self.activations.get(unit, 0) for unit in placement.units.values()}
             sizes.append([need[unit] / placement.blocks.count(unit) for unit in placement.blocks])
@@ -210,7 +214,8 @@ def describe_machines(
     placement: Placement, memory: MemoryPlan, slowdowns: Sequence[float], mesh: LinkMesh
 ) -> list[str]:
     """Return a line for each machine, with its blocks, memory, speed and route from this one."""
-    lines, edges = [], list(pairwise([0, *placement.cuts, len(placement.blocks)]))
+    lines = []
+    edges = list(pairwise([0, *placement.cuts, len(placement.blocks)]))
     for rank, need in enumerate(memory.needs(placement, placement.cuts)):
         ranges = " and ".join(f"{start} to {end - 1}" for start, end in edges[rank :: mesh.size])
         facts = [f"blocks {ranges} of {len(placement.blocks)}"]

@@ -56,7 +56,8 @@ class Channel:
         assert isinstance(mesh, TorchMesh)
         self.mesh: RankMesh = mesh
         self.device = mesh.device
-        self.group, self.rank = mesh.group("pipeline"), mesh.index("pipeline")
+        self.group = mesh.group("pipeline")
+        self.rank = mesh.index("pipeline")
         self.loss_record = LossRecord()
 
     def send(self, tree: Any, peer: int) -> None:
@@ -211,7 +212,9 @@ class LinkChannel(Channel):
     mesh: LinkMesh
 
     def __init__(self, mesh: LinkMesh, uses_int8: bool = False) -> None:
-        self.mesh, self.device, self.rank = mesh, mesh.device, mesh.rank
+        self.mesh = mesh
+        self.device = mesh.device
+        self.rank = mesh.rank
         self.uses_int8 = uses_int8
         self.loss_record = LossRecord()
 

@@ -136,12 +136,15 @@ class Forecast:
         self._is_trusted = module is None or not is_script_class(type(module))
         self._latest: Summary | None = None
         self._shapes: dict[Shapes, Shapes] = {}
-        self._is_stable, self._agreements = True, 0.0
+        self._is_stable = True
+        self._agreements = 0.0
 
     def follow(self, state: object) -> None:
         """Start again if the script has changed the model."""
         if state is not self.state:
-            self.state, self._latest, self._shapes = state, None, {}
+            self.state = state
+            self._latest = None
+            self._shapes = {}
 
     def expect_large_gradients(self) -> None:
         """Note that the script differentiates more than scalars. It then needs the shapes."""
@@ -197,7 +200,9 @@ class Handover:
     """
 
     def __init__(self, deliveries: Deliveries, source: int, attach: Attach) -> None:
-        self._deliveries, self._source, self._attach = deliveries, source, attach
+        self._deliveries = deliveries
+        self._source = source
+        self._attach = attach
         self._holder = deliveries.holder(source)
 
     def build(self, summary: Summary, computed: Any = None) -> Any:
@@ -211,7 +216,9 @@ class Handover:
 
     def build_ahead(self, expected: Summary, shapes: Shapes | None, delivery: Delivery) -> Any:
         """Return an output of the `expected` form, without waiting for the `delivery` of its summary."""
-        device, makers, unknown = self._deliveries.channel.device, {}, {}
+        device = self._deliveries.channel.device
+        makers = {}
+        unknown = {}
 
         def late(index: int) -> Tensor:
             with torch.enable_grad(), torch.inference_mode(False):
@@ -241,7 +248,8 @@ class Handover:
         """Return a new tensor, which the script may change without affecting the backward pass."""
         if isinstance(sent, Tensor):
             return sent.detach().clone()
-        channel, own = self._deliveries.channel, None if computed is None else computed.detach()
+        channel = self._deliveries.channel
+        own = None if computed is None else computed.detach()
         values = self._deliveries.fetched(lambda: channel.broadcast(own, self._source), self._holder, own)
         return LazyTensor(values, meta(sent.shape, sent.dtype), channel.device)
 

@@ -70,7 +70,9 @@ class Placement:
         spares: SpareWeights,
         owns_medium_layers: bool = False,
     ) -> None:
-        self.model, self.size, self.spares = model, parallel.pipeline, spares
+        self.model = model
+        self.size = parallel.pipeline
+        self.spares = spares
         self.keeps_spares = parallel.ranks == parallel.pipeline
         # In a flat nn.Sequential, the embedding and the head are blocks. A tied head must still join its embedding.
         self.has_tied_ends = _has_tied_ends(blocks)
@@ -94,7 +96,9 @@ class Placement:
 
     def assign(self, cuts: tuple[int, ...], stage_ranks: tuple[int, ...] = ()) -> None:
         """Give the units their ranks. This moves no tensors."""
-        self.cuts, self.stage_ranks, self.sharers = cuts, stage_ranks or self.stage_ranks, ()
+        self.cuts = cuts
+        self.stage_ranks = stage_ranks or self.stage_ranks
+        self.sharers = ()
         for unit, rank in self.ranks_under(cuts).items():
             unit.rank = rank
 
@@ -205,7 +209,8 @@ class Placement:
         }
 
     def _name_owners(self) -> dict[str, Unit]:
-        model, owners = self.model, self._find_owners()
+        model = self.model
+        owners = self._find_owners()
         named = chain(model.named_parameters(remove_duplicate=False), model.named_buffers(remove_duplicate=False))
         return {name: owners[tensor] for name, tensor in named if tensor in owners}
 

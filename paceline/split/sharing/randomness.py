@@ -82,7 +82,8 @@ def kept_in_step(device: torch.device, on_unlike_draws: Callable[[], object] = l
     if not _marks:
         yield
         return
-    state, before = torch.get_rng_state(), fingerprint(device)
+    state = torch.get_rng_state()
+    before = fingerprint(device)
     yield
     if fingerprint(device) != before:
         on_unlike_draws()

@@ -122,7 +122,8 @@ def attach(
 
     If it `may_repeat`, `backward` also gets whether the script keeps the graph. Otherwise, it is called once.
     """
-    unused, count = [backward], len(trees.differentiable(arguments))
+    unused = [backward]
+    count = len(trees.differentiable(arguments))
 
     def once(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
         if all(each is None for each in gradients):  # The script's graph has led around this pass.

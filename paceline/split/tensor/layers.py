@@ -33,7 +33,8 @@ class TensorSplit:
 
     def ranges(self, rank: int) -> list[tuple[int, int]]:
         """Return the ascending (start, stop) ranges along `dim` that make up the shard of a tensor rank."""
-        ranges, offset = [], 0
+        ranges = []
+        offset = 0
         for section in self.sections:
             length = section // self.ranks
             ranges.append((offset + rank * length, offset + (rank + 1) * length))
@@ -71,7 +72,8 @@ def leaf_layers(name: str, layer: Any, style: Style) -> list[Any]:
     Raises:
         ModelError: The layer computes something other than a plain matrix product or lookup.
     """
-    leaves, kind = [layer], f"{type(layer).__module__}.{type(layer).__name__}"
+    leaves = [layer]
+    kind = f"{type(layer).__module__}.{type(layer).__name__}"
     if kind == "peft.tuners.lora.layer.Linear":
         if layer.lora_variant:
             kind = type(next(iter(layer.lora_variant.values()))).__name__

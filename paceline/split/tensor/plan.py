@@ -179,7 +179,8 @@ def _parse(table: Mapping[str, str]) -> Plan:
 
 def _matches(name: str, pattern: str) -> bool:
     """Match the end of a name, so that wrappers such as PEFT's need no prefix. A wildcard does not cross a dot."""
-    words, patterns = name.split("."), pattern.split(".")
+    words = name.split(".")
+    patterns = pattern.split(".")
     return len(words) >= len(patterns) and all(map(fnmatchcase, reversed(words), reversed(patterns)))
 
 
@@ -340,7 +341,8 @@ def _mlp(module: nn.Module, linears: _Features) -> dict[str, str]:
         return {}
     for down in reversed(linears):
         ups = [name for name in linears if name != down]
-        (inputs, hidden), is_gated = linears[ups[0]], len(ups) == 2
+        (inputs, hidden) = linears[ups[0]]
+        is_gated = len(ups) == 2
         if is_gated and (inputs == hidden or linears[ups[1]] != (inputs, hidden)):
             continue
         if linears[down][0] == hidden:

@@ -88,7 +88,8 @@ class SplitRegion(ForwardWrapper):
     def _use_shared_seed(self, *_: object) -> None:
         if self._states is None:
             return
-        (shared, private), self._states = self._states, None
+        (shared, private) = self._states
+        self._states = None
         generator = self._generator()
         has_drawn = not torch.equal(generator.get_state(), private)
         generator.set_state(shared)

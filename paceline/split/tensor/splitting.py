@@ -30,7 +30,8 @@ def split_layers(
     for name, style in plan.items():
         parent_name, _, attribute = name.rpartition(".")
         parent = model.get_submodule(parent_name)
-        target, region = getattr(parent, attribute), None
+        target = getattr(parent, attribute)
+        region = None
         if not style.is_standalone:
             owner = region_name(model, plan, name)
             if owner not in regions:

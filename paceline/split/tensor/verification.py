@@ -50,7 +50,8 @@ class Verifier:
 
     def __init__(self, model: nn.Module, plan: Plan, mesh: DeviceMesh, is_automatic: bool) -> None:
         self._regions: dict[str, SplitRegion] = {}
-        self._is_automatic, self._has_reported = is_automatic, False
+        self._is_automatic = is_automatic
+        self._has_reported = False
         owners = {region_name(model, plan, name) for name, style in plan.items() if not style.is_standalone}
         names = {_enclosing_block(model, owner) for owner in owners}
         if is_automatic:  # Even a standalone layer fails in a block that reads its weight directly.
@@ -89,7 +90,9 @@ class _CheckedForward(ForwardWrapper):
 
     def __init__(self, block: nn.Module, name: str, check: _BlockCheck, verifier: Verifier) -> None:
         super().__init__(block)
-        self._name, self._check, self._verifier = name, check, verifier
+        self._name = name
+        self._check = check
+        self._verifier = verifier
         self._is_settled = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -116,7 +119,10 @@ class _BlockCheck:
     def __init__(self, name: str, block: nn.Module, plan: Plan, mesh: DeviceMesh, is_automatic: bool) -> None:
         self.fallbacks: list[str] = []
         self.reason = ""
-        self._name, self._plan, self._mesh, self._is_automatic = name, plan, mesh, is_automatic
+        self._name = name
+        self._plan = plan
+        self._mesh = mesh
+        self._is_automatic = is_automatic
         self._device = torch.device(mesh.device_type)
         self._skeleton = _skeleton(block)
         self._regions = sorted({region_name(block, plan, name) for name in plan if not plan[name].is_standalone})
@@ -158,7 +164,8 @@ class _BlockCheck:
         self.fallbacks = fallbacks
 
     def _verify(self, arguments: _Arguments, fallbacks: list[str]) -> None:
-        result, obstacle = None, "an error on another rank"
+        result = None
+        obstacle = "an error on another rank"
         for dtype, tolerance in _TOLERANCES.items():
             if result is not None and dtype == torch.bfloat16:
                 break

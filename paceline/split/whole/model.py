@@ -58,7 +58,10 @@ class WholeParameters:
         fsdp: ShardedModel | None,
         splits: Mapping[str, TensorSplit],
     ) -> None:
-        self._model, self._mesh, self._fsdp, self._splits = model, mesh, fsdp, splits
+        self._model = model
+        self._mesh = mesh
+        self._fsdp = fsdp
+        self._splits = splits
         self.has_gradient: dict[Binding, bool] = {}
         self.views: dict[Binding, weakref.ref[WholeGradient]] = {}
         self.assigned: dict[tuple[Binding, str], tuple[Tensor, int]] = {}
@@ -149,9 +152,11 @@ class WholeParameters:
         """Call the script's hook for a gradient that the model has computed."""
         if not isinstance(gradient, DTensor):
             return hook(gradient)
-        split, local = self._splits[shard.name], to_local(gradient).contiguous()
+        split = self._splits[shard.name]
+        local = to_local(gradient).contiguous()
         regions = [Region.whole(shard.shape).select(split.dim, split.ranges(rank)) for rank in range(split.ranks)]
-        parts, whole = [torch.empty_like(local) for _ in regions], local.new_empty(shard.shape)
+        parts = [torch.empty_like(local) for _ in regions]
+        whole = local.new_empty(shard.shape)
         dist.all_gather(parts, local, gradient.device_mesh.get_group("tensor"))
         for region, part in zip(regions, parts, strict=True):
             region.put(whole, part)
@@ -217,7 +222,9 @@ class WholeParameters:
     def _close(self, before: Mapping[Binding, list[str | None]]) -> None:
         """This needs no communication, because after an error the other ranks may be elsewhere."""
         for binding, (values, gradient) in before.items():
-            shard, handle, now = binding.shard, binding.shard.handle, _digests(binding)
+            shard = binding.shard
+            handle = binding.shard.handle
+            now = _digests(binding)
             if handle.shape == shard.shape:
                 if now[0] != values:
                     binding.values.store(handle)
@@ -248,7 +255,8 @@ class _ParameterTable(dict[str, Any]):
 
     def __init__(self, entries: Mapping[str, Any], bindings: Mapping[str, Binding], fsdp: ShardedModel | None) -> None:
         super().__init__(entries)
-        self._bindings, self._fsdp = bindings, fsdp
+        self._bindings = bindings
+        self._fsdp = fsdp
 
     def __getitem__(self, key: str) -> Any:
         stored = dict.__getitem__(self, key)

@@ -61,7 +61,8 @@ class Binding:
         self._gradients = gradients
         self.is_open = self.is_gradient_edited = False
         self.values = SplitValues(shard.name, shard, shard.parameter)
-        handle, self.script_class = shard.handle, type(shard.handle)
+        handle = shard.handle
+        self.script_class = type(shard.handle)
         vars(shard.parameter).update(vars(handle) | vars(shard.parameter))
         after_accumulation = post_accumulate_grad_hooks(handle) or {}
         before_accumulation = backward_hooks(handle) or {}
@@ -83,8 +84,10 @@ class Binding:
 
     def close(self) -> None:
         """Make the script's object a stand-in. Its one element is NaN, in case native code reads past the subclass."""
-        shard, handle = self.shard, self.shard.handle
-        shard.parameter.requires_grad, handle.grad = handle.requires_grad, None
+        shard = self.shard
+        handle = self.shard.handle
+        shard.parameter.requires_grad = handle.requires_grad
+        handle.grad = None
         with torch.inference_mode(False):
             blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype, device="cpu")
             PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
@@ -93,16 +96,19 @@ class Binding:
 
     def open(self) -> None:
         """Make the script's object an ordinary parameter, with gathered copies of the values and the gradient."""
-        values, gradient = self.values.gather(), self.gradient
+        values = self.values.gather()
+        gradient = self.gradient
         self.open_with(values, None if gradient is None else gradient.source.gather())
 
     def open_with(self, values: Tensor, whole_gradient: Tensor | None) -> None:
         """Make the script's object an ordinary parameter that uses the memory of these tensors."""
         handle = self.shard.handle
-        handle.__class__, self.is_open = self.script_class, True
+        handle.__class__ = self.script_class
+        self.is_open = True
         del vars(handle)["binding"]
         PLAIN_DATA.__set__(handle, values)
-        handle.requires_grad, handle.grad = self.shard.parameter.requires_grad, whole_gradient
+        handle.requires_grad = self.shard.parameter.requires_grad
+        handle.grad = whole_gradient
 
     # Assignments ------------------------------------------------------------------------------------------------------
 
@@ -110,7 +116,8 @@ class Binding:
         """Carry out `parameter.data = value`. Earlier views keep the old values, as they do in one process."""
         if not self._is_view_of(self.values, value, ".data"):
             self.shard.mesh.backlog.drain()
-            old, self.values = self.values, SplitValues(self.shard.name, self.shard, self.shard.parameter)
+            old = self.values
+            self.values = SplitValues(self.shard.name, self.shard, self.shard.parameter)
             old.detach()
             WholeTensor(self.values).copy_(value.detach())
             self._watch("data", value)
@@ -266,7 +273,8 @@ class Binding:
         if shard.region is None:
             return
         self._gradients.average_over_batch(shard.name, whole := whole.to_dense())
-        part, earlier = shard.region.take(whole), shard.gradient
+        part = shard.region.take(whole)
+        earlier = shard.gradient
         if earlier is None or earlier.is_sparse:
             shard.gradient = part.clone(memory_format=torch.contiguous_format) if earlier is None else part + earlier
         else:
@@ -297,7 +305,8 @@ class WholeParameter(nn.Parameter, StandIn):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        name = getattr(func, "__name__", "")
+        kwargs = kwargs or {}
         if name in _METADATA and getattr(getattr(func, "__self__", None), "__name__", "") not in _VIEW_PROPERTIES:
             with plainly():
                 return func(*args, **kwargs)

@@ -57,7 +57,8 @@ class WholeTensor(Tensor, StandIn):
             self = make_wrapper_subclass(
                 cls, at.shape, at.stride(), at.storage_offset(), dtype=at.dtype, device=layout.mesh.device
             )
-        self.source, self.geometry = source, at
+        self.source = source
+        self.geometry = at
         return self
 
     @contextlib.contextmanager
@@ -81,7 +82,8 @@ class WholeTensor(Tensor, StandIn):
     @property
     def covers_source(self) -> bool:
         """Whether this has each element of its source, in order."""
-        at, layout = self.geometry, self.source.layout
+        at = self.geometry
+        layout = self.source.layout
         return at.is_contiguous() and at.numel() == layout.numel and at.dtype == layout.dtype
 
     def is_aligned_with(self, layout: TensorShard) -> bool:
@@ -155,7 +157,8 @@ class _Address:
 
 
 def _dispatch(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    name, first = func.overloadpacket.__name__, args[0]
+    name = func.overloadpacket.__name__
+    first = args[0]
     if name.startswith("_foreach_") and len(first) > 1:  # One tensor at a time bounds the memory.
         results = [_dispatch(func, _items_at(args, index), kwargs) for index in range(len(first))]
         return None if results[0] is None else [each[0] for each in results]
@@ -283,7 +286,8 @@ def _create(func: Any, like: WholeTensor, args: Any, kwargs: dict[str, Any]) -> 
 
 def _reduce_shards(func: Any, tensor: WholeTensor, args: Any, kwargs: dict[str, Any]) -> Tensor | None:
     """Reduce all elements to a number by exchanging one number for each rank. Return None if that is not exact."""
-    source, layout = tensor.source, tensor.source.layout
+    source = tensor.source
+    layout = tensor.source.layout
     is_total = tensor.covers_source and tensor.numel() > 0 and len(args) < 2 and not kwargs and all(n > 0 for n in args)
     if not is_total or tensor.dtype not in (torch.float32, torch.float64) or layout.is_replicated or is_using_shards():
         return None

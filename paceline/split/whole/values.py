@@ -27,7 +27,9 @@ class SplitValues:
     """
 
     def __init__(self, name: str, layout: TensorShard, tensor: Tensor | None) -> None:
-        self.name, self.layout, self.tensor = name, layout, tensor
+        self.name = name
+        self.layout = layout
+        self.tensor = tensor
         self.on_write: Callable[[], None] = lambda: None
         self.is_gradient = False
 
@@ -37,11 +39,14 @@ class SplitValues:
 
     def detach(self) -> None:
         """Continue on a copy of the elements, which the model no longer changes or moves."""
-        self.tensor, self.layout = None if (local := self.local) is None else local.clone(), copy.copy(self.layout)
+        self.tensor = None if (local := self.local) is None else local.clone()
+        self.layout = copy.copy(self.layout)
 
     def gather(self) -> Tensor:
         """Return a contiguous copy of the whole tensor on this rank's device."""
-        layout, local, mesh = self.layout, self.local, self.layout.mesh
+        layout = self.layout
+        local = self.local
+        mesh = self.layout.mesh
         if layout.is_replicated or is_using_shards():
             if local is None or layout.is_split:
                 what = f"{self.name} is used inside a pipeline stage that does not hold all of it"
