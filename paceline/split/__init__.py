@@ -5,7 +5,7 @@ Read it in this order:
 1. `mesh.py` defines the ranks' collectives, which `torch_mesh.py` and `link_mesh.py` implement. The latter sends
    the messages that `control_rounds.py` decides on.
 2. `split_model.py` applies `tensor/`, `pipeline/` and `fsdp/`.
-3. `region.py` and `shards.py` describe the elements that each rank then holds.
+3. `region.py` and `shards.py` describe the elements that each rank then holds. `leaves.py` hooks their gradients.
 4. `whole/`, `state_dicts.py` and `rebinding.py` keep the script's parameters, state dicts and optimizers working.
 5. `sharing/` has what a pipeline has in common with the other ways of `paceline.machines`, and `audit/` checks them.
 

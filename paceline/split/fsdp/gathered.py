@@ -5,8 +5,8 @@ from torch import Tensor, nn
 
 from paceline.errors import ModelError
 from paceline.model.dirty_tracking import Alias, aliases
+from paceline.split.leaves import add_hook
 from paceline.split.shards import to_local
-from paceline.split.whole.hooks import add_hook
 from paceline.utils.torch_private import backward_hooks, version_of
 
 

@@ -15,10 +15,9 @@ from torch.distributed.tensor import DTensor
 
 from paceline.split.fsdp.collectives import Collectives
 from paceline.split.fsdp.gathered import WriteGuard, dense_gradient, forbid_direct_use, run_hooks
+from paceline.split.leaves import WithValues, accumulation_hooks
 from paceline.split.rebinding import Slot
 from paceline.split.shards import to_local, wrap_like
-from paceline.split.whole.hooks import accumulation_hooks
-from paceline.split.whole.values import WithValues
 from paceline.utils.torch_private import own_parameters
 
 

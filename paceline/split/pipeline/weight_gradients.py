@@ -20,7 +20,7 @@ from torch.nn import functional
 from paceline.errors import ModelError
 from paceline.model.passes.forward_wrapper import ForwardWrapper
 from paceline.model.tensor_bytes import is_own_hook
-from paceline.split.whole.hooks import accumulation_hooks
+from paceline.split.leaves import accumulation_hooks
 from paceline.utils.torch_private import (
     backward_hooks,
     backward_pre_hooks,

@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle
 
 from paceline.split.whole.scope import using_shards
-from paceline.utils.torch_private import DisableTorchFunctionSubclass, get_tensor_hooks, post_accumulate_grad_hooks
+from paceline.utils.torch_private import get_tensor_hooks
 
 
 class ScriptHook:
@@ -109,23 +108,6 @@ class PostponedHooks:
             parameter.grad = gradient if parameter.grad is None else parameter.grad.add_(gradient)
             for hook in after:
                 hook(parameter)
-
-
-def add_hook(tensor: Tensor, register: Callable[..., RemovableHandle], hook: Callable[..., Any]) -> Any:
-    """Register a hook even on a frozen parameter, which the script may thaw. Integers never have a gradient."""
-    with DisableTorchFunctionSubclass():
-        if not (tensor.is_floating_point() or tensor.is_complex()):
-            return None
-        requires_grad = tensor.requires_grad
-        tensor.requires_grad_()
-        handle = register(tensor, hook)
-        tensor.requires_grad_(requires_grad)
-        return handle
-
-
-def accumulation_hooks(tensor: Tensor) -> list[Callable[[Tensor], Any]]:
-    """Return the hooks that autograd calls when it has added to a leaf's `.grad`."""
-    return list((post_accumulate_grad_hooks(tensor) or {}).values())
 
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:

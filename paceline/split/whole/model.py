@@ -41,13 +41,6 @@ class WholeParameters:
 
     Args:
         splits: The layout of the parameters that `tensor` has split, by name.
-
-    Attributes:
-        has_gradient: Whether a parameter's pipeline stage has a gradient. It lacks those that the ranks must ask for.
-            The bindings keep this table and the next two here, so that a step need not visit each of them.
-        views: The `.grad` objects that the script has been given.
-        assigned: By binding and attribute, a plain tensor that the script has assigned to `.data` or `.grad`, and its
-            version at that time. The tensor has the original's version counter, but not its memory.
     """
 
     def __init__(

@@ -6,7 +6,7 @@ import functools
 import math
 import weakref
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -17,13 +17,14 @@ from paceline.errors import ModelError
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.stand_in import StandIn, with_memory
 from paceline.model.tensor_bytes import is_own_hook
+from paceline.split.leaves import WithValues, accumulation_hooks, add_hook
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.shards import ParameterShard, to_local
 from paceline.split.whole import reach
-from paceline.split.whole.hooks import ScriptHook, accumulation_hooks, add_hook
+from paceline.split.whole.hooks import ScriptHook
 from paceline.split.whole.scope import is_using_shards, using_shards
 from paceline.split.whole.tensor import BEFORE_PREPARE, WholeTensor
-from paceline.split.whole.values import SplitValues, WithValues
+from paceline.split.whole.values import SplitValues
 from paceline.utils.torch_private import (
     DisableTorchFunctionSubclass,
     TensorBase,
@@ -32,9 +33,6 @@ from paceline.utils.torch_private import (
     tree_map_only,
     version_of,
 )
-
-if TYPE_CHECKING:
-    from paceline.split.whole.model import WholeParameters
 
 plainly = DisableTorchFunctionSubclass
 
@@ -47,6 +45,31 @@ _METADATA = frozenset(
 _VIEW_PROPERTIES = frozenset({"T", "mT", "H", "mH", "real", "imag"})
 
 
+class Gradients(Protocol):
+    """What a `Binding` needs from the whole model. It keeps these tables, so a step need not visit each binding.
+
+    Attributes:
+        has_gradient: Whether a parameter's pipeline stage has a gradient. It lacks those that the ranks must ask for.
+        views: The `.grad` objects that the script has been given.
+        assigned: By binding and attribute, a plain tensor that the script has assigned to `.data` or `.grad`, and its
+            version at that time. The tensor has the original's version counter, but not its memory.
+    """
+
+    bindings: dict[ParameterShard, Binding]
+    has_gradient: dict[Binding, bool]
+    views: dict[Binding, weakref.ref[WholeGradient]]
+    assigned: dict[tuple[Binding, str], tuple[Tensor, int]]
+
+    def find_gradients(self) -> None:
+        """Complete `has_gradient`."""
+
+    def average_over_batch(self, name: str, gradient: Tensor) -> None:
+        """Replace a gradient by its weighted mean over the fsdp ranks."""
+
+    def on_whole_gradient(self, shard: ParameterShard, hook: Callable[[Tensor], Any], gradient: Tensor) -> Any:
+        """Call the script's hook for a gradient that the model has computed."""
+
+
 class Binding:
     """Connects the script's parameter object, `shard.handle`, to the shard that the model trains.
 
@@ -56,7 +79,7 @@ class Binding:
         is_gradient_edited: Is set whenever the script writes to this rank's part of the gradient.
     """
 
-    def __init__(self, shard: ParameterShard, gradients: WholeParameters) -> None:
+    def __init__(self, shard: ParameterShard, gradients: Gradients) -> None:
         self.shard = shard
         self._gradients = gradients
         self.is_open = self.is_gradient_edited = False

@@ -104,18 +104,6 @@ class SplitValues:
             )
 
 
-class WithValues(torch.autograd.Function):
-    """Returns what `make` creates, and sends its gradient to a `leaf` that has the shape, but not the values."""
-
-    @staticmethod
-    def forward(ctx: Any, leaf: Tensor, make: Callable[[], Tensor]) -> Tensor:
-        return make()
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
-        return gradients[0], None
-
-
 def shares_tensors(mesh: RankMesh) -> bool:
     """Return whether several ranks write to one tensor here. In a pipeline alone, its stage does."""
     return mesh.size > mesh.parallel.pipeline and not is_using_shards()
