@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from paceline.launching import detach
 
 if TYPE_CHECKING:
-    from paceline.ddp.launcher import DdpLauncher
-    from paceline.run.launcher.launcher import Launcher
+    from paceline.launching.base_launcher import BaseLauncher
 
 
 def serve(
@@ -35,13 +34,13 @@ def serve(
     return 0
 
 
-def serve_announcer() -> Callable[[Launcher | DdpLauncher], None]:
+def serve_announcer() -> Callable[[BaseLauncher], None]:
     """Return the launcher's `on_ready`. A detached server leaves the printing to the command that started it."""
     from paceline.run.api.serve import join_instructions, print_join_command
 
     ready = detach.ReadySignal()
 
-    def report(launcher: Launcher | DdpLauncher) -> None:
+    def report(launcher: BaseLauncher) -> None:
         texts = [join_instructions(launcher, shows_invitation) for shows_invitation in (False, True)]
         ready.send(json.dumps([str(launcher.folder), *texts]))
 

@@ -7,7 +7,6 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from rich.console import Console
 
@@ -15,19 +14,18 @@ from paceline import job as jobs
 from paceline.ddp import launch_commands
 from paceline.ddp.agent import Agent
 from paceline.ddp.hub import Hub
-from paceline.errors import Interrupted, JobError, StopRequested
+from paceline.errors import JobError, StopRequested
 from paceline.job import Job
 from paceline.launching import detach, stop_request
+from paceline.launching.base_launcher import BaseLauncher, final_status
 from paceline.launching.cluster import invitation
 from paceline.launching.cluster.invitation import Invitation
 from paceline.launching.emulated_hosts import Hosts
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.program import command
-from paceline.launching.program.channel import Channel
 from paceline.launching.project import offer
 from paceline.launching.ssh.counting import check_places
 from paceline.launching.ssh.remote_hosts import RemoteHosts
-from paceline.monitor.report.summary_tables import print_text
 from paceline.protocol.ddp.placement import Placement
 from paceline.store.events.event_log import EventLog
 from paceline.store.run import make_or_reopen
@@ -40,19 +38,15 @@ OWN_CHECKPOINTS = (
 )
 
 
-class DdpLauncher:
+class DdpLauncher(BaseLauncher):
     """Opens a run with `ddp`, serves it, and runs this machine's ranks.
-
-    Args:
-        on_ready: Is called once the `folder` and the `invitation` exist.
 
     Raises:
         JobError, ScriptError: The run cannot start. No process has been started.
     """
 
     def __init__(self, job: Job, machine: MachineOptions, on_ready: Callable[[DdpLauncher], object]) -> None:
-        if (channel := Channel.of_this_process()) is not None:
-            raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
+        super().__init__(job, on_ready, Console(stderr=True))
         _refuse_machine_options(machine)
         workers = job.workers if job.names_workers else None
         rank_command = launch_commands.read_command(job.command, workers)
@@ -75,14 +69,7 @@ class DdpLauncher:
             check_places(self.job, started)
         self._placement = Placement(self.job.workers, len(job.hosts), host_ranks)
         self._remote = RemoteHosts(self.job)
-        self.folder = Path()
-        self.invitation = ""
         self._agent = Agent(self.job, rank_command, arrangement.local_ranks, is_first=True)
-        self._on_ready = on_ready
-        self._console = Console(stderr=True)
-
-    def say(self, text: str) -> None:
-        print_text(self._console, text)
 
     def run(self) -> None:
         """Return once all ranks have finished, or raise the run's error."""
@@ -96,11 +83,8 @@ class DdpLauncher:
             hosts.listeners() as ([listener], [address]),
             make_or_reopen(job, None) as (self.folder, _),
             stop_request.accepting(self.folder),
-            contextlib.closing(EventLog(self.folder / "events" / "launcher.jsonl")) as log,
         ):
-            log.write("job", **jobs.to_table(job))
-            log.flush()
-            offer.publish(project, job, self.folder, self.say)
+            self._open(project)
             error: BaseException | None = None
             try:
                 self._serve(listener, address)
@@ -108,15 +92,9 @@ class DdpLauncher:
                 error = raised
                 raise
             finally:
-                (self.folder / invitation.FILE).unlink(missing_ok=True)
-                status = "interrupted" if isinstance(error, Interrupted | KeyboardInterrupt) else "failed"
-                log.write(
-                    "end",
-                    status="ok" if error is None else status,
-                    seconds=round(time.monotonic() - began_s, 3),
-                    error=None if error is None else str(error),
-                    type=type(error).__name__,
-                )
+                self._withdraw_invitation()
+                self._log_end(final_status(error), error, began_s)
+                self._log.close()
 
     def _serve(self, listener: socket.socket, address: str) -> None:
         token = secrets.token_bytes(32)
@@ -128,9 +106,8 @@ class DdpLauncher:
             ) as hub,
         ):
             hub.start()
-            invitation.save(self.folder, invited)
-            self.invitation = str(invited)
-            self._on_ready(self)
+            self._invite(invited)
+            self.on_ready(self)
             logger.info(OWN_CHECKPOINTS)
 
             own = Invitation(address, token)

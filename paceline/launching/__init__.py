@@ -6,7 +6,7 @@
 4. `ssh/` starts the machines of `--hosts`, and `project/` sends them the user's files.
 5. `doctor/` examines a host and its connection.
 
-Each of the other modules implements the flag or command that it is named for.
+`base_launcher.py` opens a run. Each of the other modules implements the flag or command that it is named for.
 """
 
 from paceline.utils import posix as posix  # It raises on Windows, before any other import can fail.

@@ -4,9 +4,14 @@ psutil does not mistake a new process with the same id for one of them.
 """
 
 import contextlib
+import os
+import select
+import time
 from collections.abc import Iterable
 
 import psutil
+
+POLL_S = 0.2
 
 
 def descendants_of(pid: int) -> list[psutil.Process]:
@@ -28,3 +33,22 @@ def signal_all(processes: Iterable[psutil.Process], number: int) -> None:
     for process in processes:
         with contextlib.suppress(psutil.Error):
             process.send_signal(number)
+
+
+def wait_for_exit(pid: int) -> None:
+    """Wait for a process, which may be this one's parent or child too. Something else must end it."""
+    with contextlib.suppress(AttributeError, OSError):  # not on macOS, nor in every container
+        file = os.pidfd_open(pid)  # type: ignore[attr-defined, unused-ignore]
+        try:
+            end = select.poll()
+            end.register(file, select.POLLIN)
+            end.poll()
+            return
+        finally:
+            os.close(file)
+    with contextlib.suppress(ProcessLookupError):
+        while True:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+            os.kill(pid, 0)
+            time.sleep(POLL_S)

@@ -144,7 +144,12 @@ def join_if_command(
         return False
     job = jobs.job(**table)
     if job.ddp:
-        _join_ddp(job, invited, own, machine, host_number, has_other_flags=bool(split or mirror or rank >= 0))
+        from paceline.ddp.launcher import join_ddp  # Other runs start their program sooner without it.
+
+        if split or mirror or rank >= 0:
+            raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
+        report_version_differences(invited)
+        join_ddp(job, invited, own, machine, host_number)
         return True
     if split or (rank >= 0 and (job.machines > 1 or machine.devices or not rank)):
         what = f"{', '.join(split) or f'rank = {rank}'} was given, but `paceline run` arranges its machines itself"
@@ -161,22 +166,6 @@ def join_if_command(
     else:
         join_check(assignment, supervise)
     return True
-
-
-def _join_ddp(
-    job: Job,
-    invited: invitation.Invitation,
-    own: Sequence[str],
-    machine: MachineOptions,
-    host_number: int,
-    has_other_flags: bool,
-) -> None:
-    from paceline.ddp.launcher import join_ddp  # Other runs start their program sooner without it.
-
-    if has_other_flags:
-        raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
-    report_version_differences(invited)
-    join_ddp(job, invited, own, machine, host_number)
 
 
 def _supervise(assignment: Assignment, count: int) -> None:

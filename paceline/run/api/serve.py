@@ -11,20 +11,18 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from paceline import job as jobs
 from paceline.errors import JobError, ScriptError
 from paceline.job import Job
+from paceline.launching.base_launcher import BaseLauncher
 from paceline.launching.cluster.invitation import LISTEN, VARIABLE, starts_all_machines
 from paceline.launching.script.loading import Script, parse, stop_loading
 from paceline.protocol.lifecycle.state_machine import Event
 from paceline.run.launcher.launcher import Launcher
 from paceline.store.run import Run
 from paceline.utils import signals
-
-if TYPE_CHECKING:
-    from paceline.ddp.launcher import DdpLauncher
 
 
 class Serving:
@@ -118,12 +116,12 @@ def serve(
     return Serving(server_launcher(job, progress, wait_s, resume=resume, new_invitation=new_invitation, **settings))
 
 
-def print_join_command(launcher: Launcher | DdpLauncher) -> None:
+def print_join_command(launcher: BaseLauncher) -> None:
     """Show how to join. The invitation is printed only to a terminal, to keep it out of logs."""
     launcher.say(join_instructions(launcher, shows_invitation=sys.stderr.isatty()))
 
 
-def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) -> str:
+def join_instructions(launcher: BaseLauncher, shows_invitation: bool) -> str:
     """Return what the run waits for, and the command with which a machine joins it."""
     job = launcher.job
     count = (
@@ -139,7 +137,7 @@ def join_instructions(launcher: Launcher | DdpLauncher, shows_invitation: bool) 
         if job.hosts:
             return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."
         return f"{launcher.folder} runs {count} on this host."
-    script = launcher.script if isinstance(launcher, Launcher) else Script()
+    script = launcher.script
     file = os.path.relpath(script.file) if script.path else script.module or "script.py"
     command = "paceline join" if job.command else f"paceline join {file}:{script.name or 'train'}"
     place = "a copy of this folder" if job.command else "the script's folder"

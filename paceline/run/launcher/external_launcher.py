@@ -1,11 +1,11 @@
 """Run under torchrun, srun or mpirun: each process is a worker or one of its ranks. Rank 0 starts the servers."""
 
 import contextlib
+import dataclasses
 import functools
 import os
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +20,16 @@ from paceline.launching.cluster.launcher_environment import RankInfo
 from paceline.launching.cluster.rendezvous import Rendezvous, ServedRun
 from paceline.launching.processes.exit_codes import use_exit_codes
 from paceline.launching.script import globals_transfer
-from paceline.launching.script.loading import Script, main_script
+from paceline.launching.script.loading import main_script
 from paceline.links import transport
 from paceline.protocol.lifecycle.state_machine import Role
 from paceline.run.launcher import joined_ranks, server_daemon
 from paceline.run.launcher.joined_worker import JoinedRank, acquire_slot, begin
+from paceline.run.launcher.server_daemon import LaunchRequest
 from paceline.run.session.lifecycle_driver import LifecycleDriver
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.run import Run
+from paceline.supervisor.descendants import wait_for_exit
 from paceline.train.worker import Joined
 from paceline.utils import signals
 from paceline.utils.log import notice
@@ -38,17 +40,6 @@ UNSEEDED_WARNING = (
 )
 
 _begun: list[RankInfo] = []
-
-
-@dataclass(frozen=True)
-class LaunchRequest:
-    """The arguments that rank 0 passes on to the servers' `Launcher`."""
-
-    job: Job
-    script: Script
-    argv: list[str]
-    progress: bool = True
-    resume: str = ""
 
 
 class ExternalRun:
@@ -90,9 +81,7 @@ class ExternalRun:
             elif any(job.saves) and not Path(before.folder).exists():
                 notice(f"rank 0 has moved to a host without {before.folder}: put `runs` on shared storage to resume")
         attempt = requeue.identify(job, os.environ, self._place)
-        served = server_daemon.start(
-            job, request.script, request.argv, discovery.places, discovery.token, request.progress, resume, attempt
-        )
+        served = server_daemon.start(dataclasses.replace(request, job=job, resume=resume), discovery, attempt)
         discovery.publish(served)
         self.joined = self._enter(served)
 
@@ -141,7 +130,9 @@ class ExternalRun:
     def end(self, is_interrupted: bool = False) -> Run | None:
         """On rank 0 with local servers, wait for the run, and return it or raise its error. Otherwise return None."""
         if self._hosts_servers and self.joined is not None and self.joined.lifecycle is not None:
-            self.joined.lifecycle.suspend_servers = functools.partial(server_daemon.suspend, self._served)
+            self.joined.lifecycle.suspend_servers = functools.partial(
+                server_daemon.send_signal, self._served, signals.SIGTERM
+            )
         with self._signals:
             return self._wait(is_interrupted)
 
@@ -149,7 +140,8 @@ class ExternalRun:
         if self._rendezvous is None or not self._hosts_servers:
             return None
         if is_interrupted:
-            server_daemon.interrupt(self._served)
+            server_daemon.send_signal(self._served, signals.SIGINT)
+            wait_for_exit(self._served.pid)
         elif not self._served.is_over:
             server_daemon.wait_for_outcome(self._served)
         self._rendezvous.publish(msgspec.structs.replace(self._served, is_over=True))

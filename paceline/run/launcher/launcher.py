@@ -25,12 +25,12 @@ from paceline.errors import (
 )
 from paceline.job import Job
 from paceline.launching import stop_request
+from paceline.launching.base_launcher import BaseLauncher, final_status
 from paceline.launching.cluster import credentials, invitation, requeue
 from paceline.launching.emulated_hosts import hosts_of
 from paceline.launching.processes.exit_codes import use_exit_codes
 from paceline.launching.processes.fork_client import ensure_fork_server
 from paceline.launching.processes.spec import ProcessSpec, needs_torch_at_start
-from paceline.launching.program.channel import Channel
 from paceline.launching.project import offer
 from paceline.launching.script.loading import Script
 from paceline.launching.socket_folder import socket_folder
@@ -38,7 +38,6 @@ from paceline.links import transport
 from paceline.monitor.live.best_effort_stderr import BestEffortStderr
 from paceline.monitor.live.machines_progress import MachinesProgress
 from paceline.monitor.live.progress import Progress
-from paceline.monitor.report.summary_tables import print_text
 from paceline.monitor.trackers.process import tracking
 from paceline.protocol.lifecycle.state_machine import SAVING, SKIP_HINT, Event
 from paceline.protocol.lifecycle.supervision import CloseListeners, Settings, Supervision
@@ -51,7 +50,6 @@ from paceline.run.launcher.local_programs import LocalPrograms
 from paceline.simulate.prediction import prediction_log
 from paceline.store.checkpoints import checkpoint_folder, failed_checks
 from paceline.store.events.cpu_steal import StealCounter
-from paceline.store.events.event_log import EventLog
 from paceline.store.events.logged_status import has_ended_early
 from paceline.store.events.restarts import forget_handover, read_handover
 from paceline.store.events.summary import write_metrics
@@ -91,7 +89,7 @@ def check_range_of_machines(job: Job, local_workers: int) -> None:
         raise JobError(f"{what} with save_every = {job.save_every!r}", fix)
 
 
-class Launcher:
+class Launcher(BaseLauncher):
     """Supervises a run's servers and `local_workers` workers, by default all of the job's. `on_ready` is called once
     the processes have started and the `invitation`, if any, exists. A resumed run keeps its invitation, unless
     `new_invitation` is set or a cluster launcher, which distributes the `token` itself, started it. The `programs` of
@@ -114,27 +112,24 @@ class Launcher:
         programs: LocalPrograms | None = None,
         earlier: credentials.Credentials | None = None,
     ) -> None:
-        if (channel := Channel.of_this_process()) is not None:
-            raise channel.refuse("the program starts a paceline run itself", "start it without `paceline run`")
+        self._stderr = BestEffortStderr()
+        super().__init__(job, on_ready, Console(file=cast(IO[str], self._stderr), quiet=not progress))
         if programs is None:
             refuse_command(job, resume)
         if job.ddp:
             raise JobError("only `paceline run` can start a job with ddp", "compare its result with torchrun's instead")
         modes.check(job, resume)
-        self.job, self.programs = job, programs
+        self.programs = programs
         self._attempt = attempt or requeue.identify(job, os.environ)
         self._resume = resume
         self.script = script
         self.argv = argv
-        self.folder = Path()
-        self.invitation = ""
         self._local_workers = job.workers if local_workers is None else local_workers
         check_range_of_machines(job, self._local_workers)
         check_process_count(self._local_workers, job.shards, job.parallel.ranks)
         wait_s = job.start_s if wait_s is None else wait_s
         requested = 0 if programs is None else 1 if job.machines > 1 else programs.count
         self._admission = Admission(self._local_workers, job.max_workers, wait_s, requested)
-        self.on_ready = on_ready
         self.events: signals.EventQueue[Event] = signals.EventQueue()
         """Signals and requests to stop. Any thread may add to them."""
         self._keeps_credentials = job.is_open and token is None
@@ -142,8 +137,6 @@ class Launcher:
             earlier = credentials.load(resume)
         self._earlier = earlier
         self._token = self._earlier.token if self._earlier else token or secrets.token_bytes(32)
-        self._stderr = BestEffortStderr()
-        self._console = Console(file=cast(IO[str], self._stderr), quiet=not progress)
         self._shown: Status | None = None
 
     def run(self) -> Run:
@@ -169,14 +162,12 @@ class Launcher:
             folder, self._addresses, self._sockets = self.folder, addresses, listeners
             if needs_torch_at_start(self.job):
                 ensure_fork_server()
-            offer.publish(project, self.job, folder, self.say)
             forget_handover(folder)  # A launcher that was killed has left its own.
-            self._log = EventLog(folder / "events" / "launcher.jsonl")
-            self._log.write("job", **jobs.to_table(self.job))
+            self._open(project)
             if self.job.network:
                 way = "interfaces" if self._hosts.places else "connections"
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
-            self._log.flush()  # Displays would otherwise show the status with which a resumed run had ended.
+                self._log.flush()
             status, error = "failed", None
             display = MachinesProgress if self.job.is_pooled else Progress
             self._progress = display(folder, self._console, self._stderr.catch_up)
@@ -189,11 +180,11 @@ class Launcher:
                     self._supervise(checkpoint)
                 self._handle_events()
                 error = self._supervision.outcome(self._children_error(), checkpoint_folder.any_saved(folder))
-                status = _final_status(error)
+                status = final_status(error)
             except KeyboardInterrupt as interrupted:
                 status, error = "interrupted", interrupted
             finally:
-                (folder / invitation.FILE).unlink(missing_ok=True)
+                self._withdraw_invitation()
                 self._children.stop()
                 if self.programs is not None:
                     self.programs.close()
@@ -206,10 +197,7 @@ class Launcher:
                     (folder / credentials.FILE).unlink(missing_ok=True)
                 if error is not None:
                     add_recovery_hint(error, folder)
-                seconds = round(time.monotonic() - began_s, 3)
-                text = None if error is None else str(error)
-                kind = type(error).__name__
-                self._log.write("end", status=status, seconds=seconds, stolen=stolen.share(), error=text, type=kind)
+                self._log_end(status, error, began_s, stolen=stolen.share())
                 prediction_log.log_prediction(self.job, folder, self._log)
                 self._log.close()
                 prediction_log.append_to_history(folder, self.job, write_metrics(folder))
@@ -225,22 +213,16 @@ class Launcher:
         lifecycle = self._supervision.lifecycle
         return lifecycle.is_suspending or lifecycle.cause in (Event.CTRL_C, Event.SIGTERM)
 
-    def say(self, text: str) -> None:
-        """Print a message above the progress display."""
-        print_text(self._console, text)
-
     def _invite(self, invited: invitation.Invitation) -> None:
-        if self.job.is_open:
-            identity = transport.identity_of(self._sockets[0])
-            current = credentials.Credentials(self._addresses[0], self._token, identity, invited.address)
-            if self._keeps_credentials:
-                credentials.save(self.folder, current)
-            has_moved = self._earlier is not None and not current.is_reached_with(self._earlier)
-            if has_moved and not invitation.starts_all_machines(self.job):
-                self.say(f"the run has a new address, so joining needs the output of `paceline invite {self.folder}`")
-            invitation.save(self.folder, invited)
-            self.invitation = str(invited)
-        self.on_ready(self)
+        """Also keep the credentials, so that the invitation outlasts a resume."""
+        identity = transport.identity_of(self._sockets[0])
+        current = credentials.Credentials(self._addresses[0], self._token, identity, invited.address)
+        if self._keeps_credentials:
+            credentials.save(self.folder, current)
+        has_moved = self._earlier is not None and not current.is_reached_with(self._earlier)
+        if has_moved and not invitation.starts_all_machines(self.job):
+            self.say(f"the run has a new address, so joining needs the output of `paceline invite {self.folder}`")
+        super()._invite(invited)
 
     def _sigterm(self) -> contextlib.AbstractContextManager[None]:
         return self.events.polling(signals.SIGTERM, Event.SIGTERM, may_interrupt=not any(self.job.saves))
@@ -318,7 +300,9 @@ class Launcher:
             text = f"{self._local_workers} workers share {cores()} cores here; `paceline simulate` starts no processes"
             self._progress.print_line("launcher", text)
         self._children.start(checkpoint)  # It may close this process's copies of the listeners.
-        self._invite(invited)
+        if self.job.is_open:
+            self._invite(invited)
+        self.on_ready(self)
 
     def _handle_events(self) -> None:
         supervision = self._supervision
@@ -384,9 +368,3 @@ def settings_of(job: Job) -> Settings:
         is_split=job.parallel.ranks > 1,
         restarts_for_memory=job.restarts_for_memory,
     )
-
-
-def _final_status(error: BaseException | None) -> str:
-    if isinstance(error, KeyboardInterrupt | Interrupted):
-        return "interrupted"
-    return "ok" if error is None else "suspended" if isinstance(error, Suspended) else "failed"

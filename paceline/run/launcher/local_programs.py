@@ -5,7 +5,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from paceline import job as jobs
 from paceline.errors import PacelineError
@@ -19,16 +19,11 @@ from paceline.monitor.live.progress import Progress
 from paceline.monitor.live.terminal_output import Screen
 from paceline.utils.log import PREFIX
 
+if TYPE_CHECKING:
+    from paceline.launching.ssh.remote_hosts import RemoteHosts
+
 EXIT_S = 20.0
 """Once a run has stopped or failed, its programs get this long to close their files and trackers."""
-
-
-class RemotePrograms(Protocol):
-    """The copies on other machines, as `launching/ssh/remote_hosts.py` starts them."""
-
-    def start(self, folder: Path, own: Invitation, advertised: Invitation) -> None: ...
-
-    def poll(self, is_open: bool, has_trained: bool) -> PacelineError | None: ...
 
 
 class LocalPrograms:
@@ -43,7 +38,7 @@ class LocalPrograms:
         output: After `close`, the folder that the program's library has named for its files, if any.
     """
 
-    def __init__(self, count: int, options: Mapping[str, Any], remote: RemotePrograms | None = None) -> None:
+    def __init__(self, count: int, options: Mapping[str, Any], remote: RemoteHosts | None = None) -> None:
         self.copies: Copies | None = None
         self.check: CheckPlan | None = None
         self.output = ""

@@ -5,13 +5,13 @@ The daemon lives as long as rank 0's parent process, so the run survives when to
 
 import contextlib
 import os
-import select
 import signal
 import socket
 import struct
 import sys
 import threading
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from paceline import job as jobs
 from paceline.errors import AddressError, PacelineError, ServerLost, by_name
 from paceline.job import Job
 from paceline.launching.cluster.cpu_binding import job_cpus
-from paceline.launching.cluster.rendezvous import ServedRun
+from paceline.launching.cluster.rendezvous import Rendezvous, ServedRun
 from paceline.launching.cluster.requeue import Attempt
 from paceline.launching.processes import control_socket
 from paceline.launching.processes.interpreter import LAUNCHED, command, environment
@@ -31,14 +31,25 @@ from paceline.run.launcher.launcher import Launcher
 from paceline.store.events import event_types as ev
 from paceline.store.events.reader import last
 from paceline.supervisor.child import Subprocess
+from paceline.supervisor.descendants import wait_for_exit
 
-POLL_S = 0.2
 SHUTDOWN_S = 20.0
 SAVE_S = 600.0
 """The time allowed after the external launcher exits: for shutdown, or for a final checkpoint."""
 
 RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT")
 """Hidden from the servers, which are not ranks of the external launcher."""
+
+
+@dataclass(frozen=True)
+class LaunchRequest:
+    """The arguments that rank 0 passes on to the servers' `Launcher`."""
+
+    job: Job
+    script: Script
+    argv: list[str]
+    progress: bool = True
+    resume: str = ""
 
 
 class Task(msgspec.Struct, frozen=True):
@@ -67,27 +78,18 @@ class Answer(msgspec.Struct, frozen=True):
     fix: str = ""
 
 
-def start(
-    job: Job,
-    script: Script,
-    argv: list[str],
-    places: list[str],
-    token: bytes,
-    progress: bool,
-    resume: str,
-    attempt: Attempt | None = None,
-) -> ServedRun:
+def start(request: LaunchRequest, discovery: Rendezvous, attempt: Attempt | None) -> ServedRun:
     """Start the daemon and return its run. Raises the launcher's start-up errors."""
     task = Task(
-        jobs.to_table(job),
-        script,
-        [os.fsencode(word) for word in argv],
-        script.search_path(sys.path),
-        places,
-        token,
+        jobs.to_table(request.job),
+        request.script,
+        [os.fsencode(word) for word in request.argv],
+        request.script.search_path(sys.path),
+        discovery.places,
+        discovery.token,
         os.getppid(),
-        progress,
-        resume,
+        request.progress,
+        request.resume,
         attempt,
         job_cpus(os.environ),
     )
@@ -153,36 +155,10 @@ def wait_for_outcome(run: ServedRun) -> None:
         raise by_name(end.type)(end.error)
 
 
-def interrupt(run: ServedRun) -> None:
-    """End a run of this host as Ctrl-C does, and wait until it is over."""
+def send_signal(run: ServedRun, number: int) -> None:
+    """Signal a run of this host. SIGINT ends it as Ctrl-C does, and SIGTERM lets it save a checkpoint first."""
     with contextlib.suppress(ProcessLookupError):
-        os.kill(run.pid, signal.SIGINT)
-    wait_for_exit(run.pid)
-
-
-def suspend(run: ServedRun) -> None:
-    """Ask a run of this host to save a checkpoint and end."""
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(run.pid, signal.SIGTERM)
-
-
-def wait_for_exit(pid: int) -> None:
-    """Wait for a process that need not be a child."""
-    with contextlib.suppress(AttributeError, OSError):  # not on macOS, nor in every container
-        file = os.pidfd_open(pid)  # type: ignore[attr-defined, unused-ignore]
-        try:
-            end = select.poll()
-            end.register(file, select.POLLIN)
-            end.poll()
-            return
-        finally:
-            os.close(file)
-    with contextlib.suppress(ProcessLookupError):
-        while True:
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, os.WNOHANG)
-            os.kill(pid, 0)
-            time.sleep(POLL_S)
+        os.kill(run.pid, number)
 
 
 def main(control: socket.socket) -> int:
