@@ -163,7 +163,7 @@ def _check_mode(job_file: str, sets: list[str], given: Mapping[str, Any], defaul
 
 def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int) -> Job:
     """Fill in the settings that `hosts` implies, unless the user has given them."""
-    from paceline.launching.ssh import counting
+    from paceline.run.launcher import counting
 
     is_stored = bool(resume) and not job_file.lower().endswith(".toml")
     return counting.with_hosts(job, set(_given(job_file, sets)), devices, is_stored)

@@ -24,8 +24,7 @@ from paceline.launching.emulated_hosts import Hosts
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.program import command
 from paceline.launching.project import offer
-from paceline.launching.ssh.counting import check_places
-from paceline.launching.ssh.remote_hosts import RemoteHosts
+from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
 from paceline.protocol.ddp.placement import Placement
 from paceline.store.events.event_log import EventLog
 from paceline.store.run import make_or_reopen

@@ -22,13 +22,14 @@ from paceline.ddp.launcher import DdpLauncher
 from paceline.errors import AddressError, AuthError, JobError, ScriptError
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.project import kept_copy
-from paceline.launching.ssh import counting, failures, find_python, tunnel
+from paceline.launching.ssh import failures, find_python, tunnel
 from paceline.launching.ssh.login import ssh_command
 from paceline.launching.ssh.messages import End, Found
 from paceline.launching.ssh.remote_hosts import remote_command
 from paceline.launching.ssh.tunnel import Dropped, Tunnel
 from paceline.links.transport.advertised_address import prefer_loopback
 from paceline.protocol import messages as m
+from paceline.run.launcher import counting
 from tests.support.models import HANGS_S, wait_for
 
 HOST = SshHost.parse("me@rented:2222")

@@ -6,7 +6,6 @@ the run's. The agent outlasts a dropped session, and the next session attaches t
 
 On the first machine, read in this order:
 
-- `counting.py` derives the job's size from the hosts.
 - `remote_hosts.py` is what a launcher uses.
 - `login.py` starts `ssh`, and sends it the shell script of `find_python.py`.
 - `failures.py` turns what a failed login has printed into a cause and a fix.

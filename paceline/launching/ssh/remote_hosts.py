@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from paceline.config.hosts import SshHost
-from paceline.errors import AuthError, PacelineError
+from paceline.errors import AuthError, JobError, PacelineError
 from paceline.job import Job
 from paceline.launching import socket_folder
 from paceline.launching.cluster.invitation import Invitation
@@ -203,6 +203,21 @@ class RemoteHosts:
         flag = f"--hosts {others}" if others else "--no-hosts"
         fix = f"{error.fix}. To continue without that host, use `paceline run --resume {self._resume} {flag}`"
         return type(error)(error.what, fix)
+
+
+def check_places(job: Job, started: int) -> None:
+    """Raise JobError unless the job suits the `started` copies of its program, here and on the hosts."""
+    fewest = job.workers * (job.fewest_machines or job.machines)
+    most = job.max_workers * job.machines
+    flag = "--machines" if job.machines > 1 else "--workers"
+    starts = f"this machine and --hosts {','.join(job.hosts)} start {started} copies of the program"
+    if started > most:
+        raise JobError(
+            f"{starts}, but the run has only {most} place{'s' * (most > 1)}", f"leave {flag} out, or raise it"
+        )
+    if started < fewest and not job.listen:
+        fix = f"leave {flag} out, name more hosts, or add --listen so that other machines can join"
+        raise JobError(f"{starts}, but the run needs {fewest}", fix)
 
 
 def default_folder(project: Path, is_sent: bool) -> str:

@@ -68,7 +68,7 @@ def program_launcher(
     """
     # `paceline join` starts its program sooner without these.
     from paceline.launching.cluster import requeue
-    from paceline.launching.ssh.counting import check_places
+    from paceline.launching.ssh.remote_hosts import check_places
     from paceline.run.api.serve import with_default_saving
     from paceline.run.launcher.launcher import Launcher, check_process_count
     from paceline.run.launcher.local_programs import LocalPrograms

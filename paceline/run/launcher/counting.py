@@ -1,4 +1,4 @@
-"""Derive a job's number of machines or workers from its `hosts`, and check a number that the user has given."""
+"""Derive a job's number of machines or workers from its `hosts`."""
 
 from collections.abc import Set
 
@@ -57,18 +57,3 @@ def _recounted(job: Job, count: int) -> Job:
         # `listen`, the run neither waits for the others nor starts them here.
         return jobs.job(job, machines=job.machines, fewest_machines=fewest or count, listen=LISTEN)
     return jobs.job(job, machines=count, fewest_machines=fewest if fewest < count else 0, workers=1)
-
-
-def check_places(job: Job, started: int) -> None:
-    """Raise JobError unless the job suits the `started` copies of its program, here and on the hosts."""
-    fewest = job.workers * (job.fewest_machines or job.machines)
-    most = job.max_workers * job.machines
-    flag = "--machines" if job.machines > 1 else "--workers"
-    starts = f"this machine and --hosts {','.join(job.hosts)} start {started} copies of the program"
-    if started > most:
-        raise JobError(
-            f"{starts}, but the run has only {most} place{'s' * (most > 1)}", f"leave {flag} out, or raise it"
-        )
-    if started < fewest and not job.listen:
-        fix = f"leave {flag} out, name more hosts, or add --listen so that other machines can join"
-        raise JobError(f"{starts}, but the run needs {fewest}", fix)
