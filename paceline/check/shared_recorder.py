@@ -44,6 +44,7 @@ class SharedRecorder(Recorder):
         self._has_own_terms = False
 
     def worker(self) -> Any:
+        from paceline.machines.clipping import MachinesClipper
         from paceline.run.launcher.joined_program import join_program
         from paceline.split.loop.clipping import SplitClipper
         from paceline.split.loop.immediate_clipping import ImmediateClipper
@@ -59,7 +60,7 @@ class SharedRecorder(Recorder):
             surround(worker, "prepare", self._prepare)
             surround(worker, "backward", self._run_micro_batches)
             surround(GradientSum, "finish", self._add_terms)
-            for clipper in (SplitClipper, ImmediateClipper):
+            for clipper in (SplitClipper, ImmediateClipper, MachinesClipper):
                 surround(clipper, "by_norm", self._clip)
         return self._worker
 

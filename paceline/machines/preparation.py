@@ -9,6 +9,7 @@ from paceline.errors import DataError
 from paceline.machines.batches import MachinesBatches
 from paceline.machines.choice.chooser import Chooser
 from paceline.machines.choice.repeated_work import RepeatedWork
+from paceline.machines.clipping import MachinesClipper
 from paceline.machines.joining.group import MachineRefused
 from paceline.machines.model import MachinesModel
 from paceline.machines.same_result.comparisons import SameResult
@@ -27,6 +28,7 @@ class MachinesPreparation(SplitPreparation):
 
     _stepper: MachinesStepper
     _mesh: LinkMesh
+    _immediate_clipper = MachinesClipper
 
     def _make_source(self) -> BatchSource:
         source = super()._make_source()

@@ -7,8 +7,9 @@ fault leaves the machines equal to each other, so comparing their weights cannot
 import contextlib
 import itertools
 
+from paceline.machines import clipping as machines_clipping
 from paceline.machines.divided import passes
-from paceline.split.loop import clipping, immediate_clipping
+from paceline.split.loop import clipping
 from paceline.split.sharing.gradient_sums import GradientSum
 from paceline.split.sharing.link_sum import LinkSum
 
@@ -81,7 +82,7 @@ def stale_bucket(patch=setattr):
 
 def missing_clip(patch=setattr):
     """Clipping returns the right norm, and leaves the gradients as they are."""
-    for module in (clipping, immediate_clipping):
+    for module in (clipping, machines_clipping):
         patch(module, "clip_", lambda *_, **__: None)
 
 

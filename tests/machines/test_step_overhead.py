@@ -12,8 +12,8 @@ from torch import nn
 
 import paceline
 from paceline.errors import PacelineError
+from paceline.machines import clipping
 from paceline.model.gradient_norms import FiniteGradients
-from paceline.split.loop import immediate_clipping
 from paceline.split.whole.listing import ParameterListing
 from paceline.train.exchange.optimizer_control import clip_
 from tests.machines.pool import assert_weights
@@ -69,8 +69,8 @@ def test_a_usual_step_makes_few_calls_and_no_round_trip_for_clipping(tmp_path):
 def clip_on_unlike_devices(worker=None):
     rank = worker.process_rank if worker else None
     if rank == 0:
-        norms_of = immediate_clipping.norms_of
-        immediate_clipping.norms_of = lambda *args: [norm * (1 + 1e-12) for norm in norms_of(*args)]
+        norms_of = clipping.norms_of
+        clipping.norms_of = lambda *args: [norm * (1 + 1e-12) for norm in norms_of(*args)]
     for step, model, optimizer in steps(worker):
         # One machine lists fewer parameters in each of the first steps, and then both do.
         clipped = model[0] if step in (rank, 2) else model

@@ -41,12 +41,12 @@ def train(worker):
 
         FAULTS[fault]()
         if "audited" not in sys.argv:  # The check must find the fault by itself.
+            from paceline.machines.clipping import MachinesClipper
             from paceline.machines.divided import bodies
-            from paceline.split.loop.immediate_clipping import ImmediateClipper
             from paceline.split.sharing.sum_check import SumCheck
 
             bodies.find_mismatch = lambda *_: ""
-            SumCheck.verify = ImmediateClipper._check_scaling = lambda *_: None
+            SumCheck.verify = MachinesClipper._check_scaling = lambda *_: None
     if "unseeded" in sys.argv:
         torch.manual_seed(int(np.random.default_rng().integers(2**31)))
     model = Model(0.2 if "dropout" in sys.argv else 0.0)

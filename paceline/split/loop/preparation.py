@@ -44,6 +44,7 @@ class SplitPreparation(Preparation):
     """All ranks prepare together. With `per_rank`, each fsdp rank's loader has its own data."""
 
     _stepper: SplitStepper
+    _immediate_clipper = ImmediateClipper
 
     def __init__(
         self,
@@ -125,7 +126,7 @@ class SplitPreparation(Preparation):
         job = self._context.job
         cleanup = self._context.cleanup
         stepper.clipper = SplitClipper(stepper.windows, job, split)
-        stock = stepper.clipper if job.max_workers > 1 else ImmediateClipper((), job, split)
+        stock = stepper.clipper if job.max_workers > 1 else self._immediate_clipper((), job, split)
         cleanup.enter_context(clipping.watching(list(self._model.parameters()), stock))
         calls = in_flight.model_calls
         cleanup.enter_context(calls.drawing_alike())
