@@ -1,6 +1,12 @@
 """Federated learning: sites train one model together, and their data stays with them.
 
 The same train function runs in `simulate` on one machine, and with `serve` and `join` on real sites.
+
+1. `settings.py` describes a study, and `messages.py` what travels in it.
+2. `server/` decides the rounds, with one of the `algorithms/`. It is pure, like `paceline.protocol`.
+3. `site/` trains a round. `boundary.py` lists all that leaves a site.
+4. `simulation/` and `deployment/` drive the two.
+5. `privacy/`, `secure_aggregation/` and `statistics/` are optional. `report/` shows the result.
 """
 
 from __future__ import annotations
