@@ -14,9 +14,10 @@ import torch
 
 from paceline import job as jobs
 from paceline.check.differences import changed_setting, first_difference
+from paceline.check.kept_files import KeptFiles
 from paceline.check.reference import GlobalBatchReference, LibraryReference, Reference
 from paceline.check.report import Finding, Report
-from paceline.check.sandbox import NATIVE_WRITERS, Sandbox, sandbox_folder
+from paceline.check.sandbox import Sandbox, sandbox_folder
 from paceline.check.trace import Trace
 from paceline.check.worker_recorder import Recorder
 from paceline.config import combinations
@@ -78,17 +79,18 @@ def check(job: Job, steps: int = 8, train: TrainFunction | None = None) -> Repor
         verify(script := parse(job.script))
     else:
         script = Script(pickled=pickling.dumps(train, {}, ()))
-    with tempfile.TemporaryDirectory(prefix="paceline-check-") as scratch:
-        return _Check(job, script, steps, Path(scratch).resolve()).run()
+    with tempfile.TemporaryDirectory(prefix="paceline-check-") as scratch, contextlib.closing(KeptFiles()) as kept:
+        return _Check(job, script, steps, Path(scratch).resolve(), kept).run()
 
 
 class _Check:
-    def __init__(self, job: Job, script: Script, steps: int, scratch: Path) -> None:
+    def __init__(self, job: Job, script: Script, steps: int, scratch: Path, kept: KeptFiles) -> None:
+        self._kept = kept
         self._script, self._steps, self._scratch, self._report = script, steps, scratch, Report()
         backend = ("via", "servers", "overlap") if job.via in ("servers", "allreduce") else ()
-        kept = {key: getattr(job, key) for key in (*KEPT, *backend)}
-        kept |= {"via": "auto"} if job.chooses_backend else {}
-        self._job = jobs.job(**kept, workers=2, threads=job.threads or 1, runs=str(scratch / "runs"))
+        settings = {key: getattr(job, key) for key in (*KEPT, *backend)}
+        settings |= {"via": "auto"} if job.chooses_backend else {}
+        self._job = jobs.job(**settings, workers=2, threads=job.threads or 1, runs=str(scratch / "runs"))
         if job.servers.hosts:
             self._job = jobs.job(self._job, servers=1)
         if unused := [key for key in APPROXIMATE if getattr(job, key) != getattr(self._job, key)]:
@@ -202,7 +204,7 @@ class _Check:
     def _fresh_files(self) -> contextlib.AbstractContextManager[object]:
         """Undo on exit what the script has written. Inside such a block, a run finds the files of the one before."""
         folder = self._scratch / SANDBOX
-        return contextlib.nullcontext() if folder.exists() else sandbox_folder(folder)
+        return contextlib.nullcontext() if folder.exists() else sandbox_folder(folder, self._kept)
 
     def _attempt(self, compare: Callable[[], Any]) -> Any:
         """Return the result of `compare`, or a finding if one of its runs fails."""
@@ -218,11 +220,12 @@ class _Check:
 def _enter(role: Role, script: Script, scratch: str, worker: Worker) -> None:
     """Run in a launched process. A few steps of training must not replace the user's trained models."""
     sandbox = Sandbox(os.path.join(scratch, SANDBOX), [scratch])
-    sandbox.install()
-    for module in NATIVE_WRITERS:
+
+    def after_import(name: str, patch: Callable[[Any], object]) -> None:
         with contextlib.suppress(ImportError):
-            importlib.import_module(module)
-            sandbox.patch_library(module)
+            patch(importlib.import_module(name))
+
+    sandbox.install(after_import)
     train = load(script)
     with full_precision(torch.accelerator.current_accelerator() or torch.device("cpu")):
         role(train, worker)

@@ -1,5 +1,6 @@
 """Keep a machine that has joined a check in all of its shared runs."""
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable
@@ -8,8 +9,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from paceline.check.program_side import SANDBOX
-from paceline.check.sandbox import sandbox_folder
+from paceline.check.kept_files import KeptFiles
+from paceline.check.sandbox import SANDBOX, sandbox_folder
 from paceline.client.join_handshake import find_leader
 from paceline.client.reconnection import UNREACHABLE
 from paceline.errors import Interrupted, PacelineError
@@ -32,14 +33,14 @@ def join_check(assignment: Assignment, supervise: Callable[[Assignment], None]) 
     table: dict[str, Any] | None = assignment.job
     error: PacelineError | None = None
     logger.info("this run is a check, so the program stops after a few steps, and leaves no files")
-    with socket_folder() as scratch:
+    with socket_folder() as scratch, contextlib.closing(KeptFiles()) as kept:
         options = assignment.options | {"stage_folder": f"{scratch}/stages", "mirror": ""}
         while table is not None and (plan := CheckPlan.of_job(table)) is not None:
             folder = Path(scratch, str(plan.number))
             job = table | {"command": assignment.job["command"]}  # This machine has accepted only that command.
             error = None
             try:
-                with sandbox_folder(folder / SANDBOX):
+                with sandbox_folder(folder / SANDBOX, kept):
                     supervise(replace(assignment, job=job, options=options, check=replace(plan, folder=str(folder))))
             except Interrupted:
                 raise

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from paceline.check.sandbox import NATIVE_WRITERS, Sandbox
+from paceline.check.sandbox import SANDBOX, Sandbox
 from paceline.launching.program.channel import Channel
 
 if TYPE_CHECKING:
     from paceline.check.recorder import Recorder
-
-SANDBOX = "sandbox"
-"""The sandboxes' folder within the plan's."""
 
 TRACKERS_OFF = {
     "WANDB_MODE": "disabled",
@@ -38,17 +34,10 @@ def start(after_import: Callable[[str, Callable[[Any], object]], None]) -> bool:
     assert plan is not None
     stages = channel.assignment.options.get("stage_folder", "")
     own_folders = [str(channel.folder.parent), plan.folder, plan.run_folder, stages]
-    sandbox = Sandbox(os.path.join(plan.folder, SANDBOX), own_folders)
-    sandbox.install()
-    for module in NATIVE_WRITERS:
-        after_import(module, functools.partial(_patch_library, sandbox, module))
+    Sandbox(os.path.join(plan.folder, SANDBOX), own_folders).install(after_import)
     os.environ.update(TRACKERS_OFF, MLFLOW_TRACKING_URI=f"sqlite:///{plan.folder}/mlflow.db")
     after_import("torch", lambda _: _start_recorder(channel))
     return plan.role != "shared"
-
-
-def _patch_library(sandbox: Sandbox, name: str, _module: object) -> None:
-    sandbox.patch_library(name)
 
 
 def _start_recorder(channel: Channel) -> None:

@@ -17,6 +17,7 @@ from paceline import job as jobs
 from paceline.check import comparison, records
 from paceline.check.command_report import CommandReport
 from paceline.check.comparison import Comparison
+from paceline.check.kept_files import KeptFiles
 from paceline.check.records import CUT_SHORT, StepRecord
 from paceline.check.report import Finding
 from paceline.check.runs import Outcome, Runs
@@ -71,8 +72,8 @@ def check_command(
         ScriptError: The plain command fails or makes no update, or `paceline run` does not accept the program.
     """
     _validate(job, steps, wait_s)
-    with socket_folder() as scratch, _new_folder(job) as folder:
-        report = _Check(job, Runs(wait_s, on_ready), showing, Path(scratch), folder).run(steps)
+    with socket_folder() as scratch, _new_folder(job) as folder, contextlib.closing(KeptFiles()) as kept:
+        report = _Check(job, Runs(wait_s, on_ready, kept), showing, Path(scratch), folder).run(steps)
         report = report.without_secrets(job.command)
         (folder / REPORT).write_text(f"{report}\n")
         return report, folder / REPORT

@@ -12,9 +12,9 @@ import msgspec
 
 from paceline import job as jobs
 from paceline.check import records
-from paceline.check.program_side import SANDBOX
+from paceline.check.kept_files import KeptFiles
 from paceline.check.records import StepRecord
-from paceline.check.sandbox import sandbox_folder
+from paceline.check.sandbox import SANDBOX, sandbox_folder
 from paceline.errors import Interrupted, PacelineError, StopRequested, Suspended
 from paceline.job import Job
 from paceline.launching.cluster import credentials
@@ -48,7 +48,8 @@ class Runs:
         on_ready: Is called when the first shared run accepts other machines.
     """
 
-    def __init__(self, wait_s: float, on_ready: Callable[[Launcher], object]) -> None:
+    def __init__(self, wait_s: float, on_ready: Callable[[Launcher], object], kept: KeptFiles) -> None:
+        self._kept = kept
         self._wait_s = wait_s
         self._on_ready = on_ready
         self._credentials: credentials.Credentials | None = None
@@ -61,7 +62,7 @@ class Runs:
         with (
             events.listening(signal.SIGINT, signal.SIGINT),
             events.listening(signal.SIGTERM, signal.SIGTERM),
-            sandbox_folder(folder / SANDBOX),
+            sandbox_folder(folder / SANDBOX, self._kept),
             socket_folder() as private,
             contextlib.closing(Copies(assignment, 1, Path(private), folder, lambda *_: None)) as copies,
             self._watched(folder, lambda: copies),
@@ -93,7 +94,7 @@ class Runs:
         )
         error = None
         with (
-            sandbox_folder(Path(plan.folder, SANDBOX)),
+            sandbox_folder(Path(plan.folder, SANDBOX), self._kept),
             self._watched(Path(plan.folder), lambda: programs.copies, launcher),
         ):
             try:

@@ -13,29 +13,43 @@ import functools
 import hashlib
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from paceline.check.kept_files import restoring_deleted_files
-from paceline.launching.program.files import patching
-from paceline.launching.program.files.patching import Entries, Function, Patches
+from paceline.check.kept_files import KeptFiles
 from paceline.launching.program.files.place import is_inside
+from paceline.utils.file_patches import (
+    MODEL_WRITERS,
+    OPEN,
+    REMOVE,
+    RENAME,
+    FilePatches,
+    Function,
+    NativeWriter,
+    is_path,
+    missing,
+    real_path,
+)
+
+SANDBOX = "sandbox"
+"""The sandboxes' folder within that of a run."""
 
 JOURNAL = "new-files"
 SYSTEM_FOLDERS = ("/dev", "/proc", "/sys")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
 
-NATIVE_WRITERS = {
-    **patching.NATIVE_WRITERS,
-    "pyarrow.parquet": {"pyarrow.parquet.ParquetWriter.__init__": 1},
-    "h5py": {"h5py.File.__init__": 1},
-    "sqlite3": {"sqlite3.connect": 0, "sqlite3.dbapi2.connect": 0},
+REPLACING_WRITERS = {
+    **MODEL_WRITERS,
+    "pyarrow.parquet": (NativeWriter("pyarrow.parquet.ParquetWriter.__init__", 1, "where"),),
 }
-"""By module, the functions that open a file without Python's `open`, and the position of its path."""
 
-UPDATING_WRITERS = ("h5py", "sqlite3")
-"""These may read the file too."""
+UPDATING_WRITERS = {
+    "os": (NativeWriter("os.truncate", 0, "path"),),
+    "h5py": (NativeWriter("h5py.File.__init__", 1, "name"),),
+    "sqlite3": (NativeWriter("sqlite3.connect", 0, "database"), NativeWriter("sqlite3.dbapi2.connect", 0, "database")),
+}
+"""These keep what the file holds."""
 
 
 class Sandbox:
@@ -43,35 +57,30 @@ class Sandbox:
 
     def __init__(self, folder: str, own_folders: Sequence[str]) -> None:
         self._folder = os.path.realpath(folder)
-        self._own_folders = [self._folder, *SYSTEM_FOLDERS, *map(os.path.realpath, filter(None, own_folders))]
+        system = [each for each in SYSTEM_FOLDERS if not is_inside(os.getcwd(), each)]  # A project may be in /dev/shm.
+        self._own_folders = [self._folder, *system, *map(os.path.realpath, filter(None, own_folders))]
         self._hidden: set[str] = set()
         self._has_hidden = False
         self._new: set[str] = set()
         self._journal_bytes = 0
-        self._patches = Patches()
+        self._patches = FilePatches()
 
-    def install(self) -> None:
-        """Patch Python's file functions for the rest of the process."""
-        for name in ("builtins.open", "io.open"):
-            self._patches.add(name, self._open)
-        self._patches.add("os.open", self._open_descriptor)
-        self._patches.add("os.truncate", functools.partial(self._write_natively, 0, True))
-        for name in ("os.remove", "os.unlink", "os.rmdir"):
-            self._patches.add(name, self._remove)
-        for name in ("os.rename", "os.replace"):
-            self._patches.add(name, self._rename)
-        for name in ("os.link", "os.symlink"):
-            self._patches.add(name, self._link)
-        for name in ("os.chmod", "os.utime"):
-            self._patches.add(name, self._change_metadata)
-        self._patches.add("os.mkdir", self._make_folder)
-        self._patches.add("shutil.rmtree", self._remove_tree)
-
-    def patch_library(self, module: str) -> None:
-        """Patch the entries of `NATIVE_WRITERS` for a module that has just been imported."""
-        for name, position in NATIVE_WRITERS[module].items():
-            with contextlib.suppress(AttributeError):  # This version of the library has no such function.
-                self._patches.add(name, functools.partial(self._write_natively, position, module in UPDATING_WRITERS))
+    def install(self, after_import: Callable[[str, Function], None]) -> None:
+        """Patch Python's file functions for the rest of the process, and a library's once it is imported."""
+        patches = self._patches
+        patches.add(self._open, *OPEN)
+        patches.add(self._open_descriptor, "os.open")
+        patches.add(self._remove, *REMOVE, "os.rmdir")
+        patches.add(self._rename, *RENAME)
+        patches.add(self._link, "os.symlink")
+        patches.add(self._link_hard, "os.link")
+        patches.add(self._change_metadata, "os.chmod", "os.utime")
+        patches.add(self._make_folder, "os.mkdir")
+        patches.add(self._remove_tree, "shutil.rmtree")
+        for table in (REPLACING_WRITERS, UPDATING_WRITERS):
+            target_of = functools.partial(self._for_writing, keeps_contents=table is UPDATING_WRITERS)
+            for module, writers in table.items():
+                after_import(module, functools.partial(patches.redirect, target_of, writers))
 
     # Which files are the user's ---------------------------------------------------------------------------------------
 
@@ -99,17 +108,17 @@ class Sandbox:
         return os.path.join(self._folder, name + os.path.splitext(path)[1][:16])
 
     def _for_reading(self, file: Any) -> Any:
-        if not _is_path(file):
+        if not is_path(file):
             return file
-        path = _resolved(file)
+        path = real_path(file)
         if path in self._hidden:
-            raise _missing(file)
+            raise missing(file)
         return self._copy_of(path) if os.path.exists(self._copy_of(path)) else file
 
     def _for_writing(self, file: Any, keeps_contents: bool) -> Any:
-        if not _is_path(file):
+        if not is_path(file):
             return file
-        path = _resolved(file)
+        path = real_path(file)
         if not (os.path.isfile(path) and self._is_original(path)):
             self._before_creating(path)
             return file
@@ -122,13 +131,16 @@ class Sandbox:
             shutil.copyfile(path, copy)
         return copy
 
+    def _is_hidden(self, file: Any) -> bool:
+        return _entry(file) in self._hidden
+
+    def _visible_names(self, folder: Any) -> list[str]:
+        return [name for name in os.listdir(folder) if not self._is_hidden(os.path.join(folder, name))]
+
     def _hide(self, path: str) -> None:
         if not self._has_hidden:  # Most programs delete nothing, and keep their fast `os.stat`.
             self._has_hidden = True
-            self._patches.add("os.stat", self._stat)
-            self._patches.add("os.lstat", self._stat)
-            self._patches.add("os.listdir", self._list_names)
-            self._patches.add("os.scandir", self._list_entries)
+            self._patches.hide(self._is_hidden)
         self._hidden.add(path)
         Path(self._copy_of(path)).unlink(missing_ok=True)
 
@@ -149,20 +161,13 @@ class Sandbox:
             return plain(self._for_writing(path, keeps_contents=not is_replaced), flags, *args, **kwargs)
         return plain(self._for_reading(path), flags, *args, **kwargs)
 
-    def _write_natively(
-        self, position: int, keeps_contents: bool, plain: Function, /, *args: Any, **kwargs: Any
-    ) -> Any:
-        if len(args) > position:
-            args = (*args[:position], self._for_writing(args[position], keeps_contents), *args[position + 1 :])
-        return plain(*args, **kwargs)
-
     def _remove(self, plain: Function, /, path: Any, **kwargs: Any) -> None:
         entry = _entry(path)
         if entry in self._hidden:
-            raise _missing(path)
+            raise missing(path)
         if not self._is_original(entry):
             plain(path, **kwargs)
-        elif plain.__name__ == "rmdir" and self._list_names(os.listdir, path):
+        elif plain.__name__ == "rmdir" and self._visible_names(path):
             raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), os.fspath(path))
         else:
             self._hide(entry)
@@ -186,7 +191,7 @@ class Sandbox:
     def _rename(self, plain: Function, /, src: Any, dst: Any, **_: Any) -> None:
         source, target = _entry(src), _entry(dst)
         if source in self._hidden or not os.path.lexists(source):
-            raise _missing(src)
+            raise missing(src)
         if not (self._is_original(source) or self._is_original(target)):
             self._before_creating(target)
             plain(src, dst)
@@ -198,7 +203,7 @@ class Sandbox:
         elif os.path.isdir(source) and not os.path.islink(source):
             with contextlib.suppress(FileExistsError):
                 self._make_folder(os.mkdir, target)
-            for name in self._list_names(os.listdir, source):
+            for name in self._visible_names(source):
                 self._rename(plain, os.path.join(source, name), os.path.join(target, name))
             self._remove(os.rmdir, source)
         else:
@@ -214,6 +219,13 @@ class Sandbox:
         self._before_creating(target)
         plain(src, dst, *args, **kwargs)
 
+    def _link_hard(self, plain: Function, /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+        """A write through a new hard link would change the user's file, so that file is copied instead."""
+        if os.path.isfile(src) and self._is_original(real_path(src)) and not os.path.lexists(dst):
+            self._link(shutil.copy2, self._for_reading(src), dst)
+        else:
+            self._link(plain, src, dst, *args, **kwargs)
+
     def _make_folder(self, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
         if (entry := _entry(path)) in self._hidden:
             self._hidden.remove(entry)
@@ -222,38 +234,23 @@ class Sandbox:
         plain(path, *args, **kwargs)
 
     def _change_metadata(self, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
-        if not (_is_path(path) and self._is_original(_resolved(path))):
+        if not (is_path(path) and self._is_original(real_path(path))):
             plain(path, *args, **kwargs)
-        elif _resolved(path) in self._hidden:
-            raise _missing(path)
-
-    def _stat(self, plain: Function, /, path: Any, **kwargs: Any) -> Any:
-        if _is_path(path) and _entry(path) in self._hidden:
-            raise _missing(path)
-        return plain(path, **kwargs)
-
-    def _list_names(self, plain: Function, /, path: Any = ".") -> list[Any]:
-        return [name for name in plain(path) if not self._is_hidden(path, name)]
-
-    def _list_entries(self, plain: Function, /, path: Any = ".") -> Entries:
-        with plain(path) as entries:
-            return Entries([each for each in entries if not self._is_hidden(path, each.name)])
-
-    def _is_hidden(self, folder: Any, name: str | bytes) -> bool:
-        return _is_path(folder) and os.path.join(_resolved(folder), os.fsdecode(name)) in self._hidden
+        elif real_path(path) in self._hidden:
+            raise missing(path)
 
 
 @contextlib.contextmanager
-def sandbox_folder(folder: Path) -> Iterator[Path]:
+def sandbox_folder(folder: Path, kept: KeptFiles) -> Iterator[Path]:
     """Create the folder of one run's sandboxes. Leave the block once its processes have ended."""
     folder.mkdir(parents=True)
     began_ns = folder.stat().st_mtime_ns  # File times lag behind time.time_ns().
-    with restoring_deleted_files(folder):
-        try:
-            yield folder
-        finally:
-            _remove_new_files(folder, began_ns)
-            shutil.rmtree(folder, ignore_errors=True)
+    try:
+        yield folder
+    finally:
+        _remove_new_files(folder, began_ns)
+        shutil.rmtree(folder, ignore_errors=True)
+        kept.restore_deleted()
 
 
 def _remove_new_files(folder: Path, began_ns: int) -> None:
@@ -283,19 +280,7 @@ def _remove_new_folder(path: str, began_ns: int) -> None:
             os.rmdir(folder)
 
 
-def _is_path(file: Any) -> bool:
-    return isinstance(file, str | bytes | os.PathLike)
-
-
-def _resolved(file: Any) -> str:
-    return os.path.realpath(os.fsdecode(file))
-
-
 def _entry(file: Any) -> str:
     """Return the absolute path without following a link in its last part."""
     folder, name = os.path.split(os.fsdecode(file).rstrip(os.sep))
-    return _resolved(file) if name in ("", ".", "..") else os.path.join(os.path.realpath(folder), name)
-
-
-def _missing(file: Any) -> FileNotFoundError:
-    return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(file))
+    return real_path(file) if name in ("", ".", "..") else os.path.join(os.path.realpath(folder), name)

@@ -2,7 +2,7 @@
 
 Other modules import them from here, and ruff's rules SLF001 and PLC2701 refuse them anywhere else. So an
 upgrade of PyTorch starts here, and in the two lists of patched functions, `train/patches/table.py` and
-`train/patches/file_writes.py`.
+`utils/file_patches.py`.
 
 A worker calls `check_torch` when it starts. A missing name gets a notice and no error, because most runs need only a
 few of them. The first use of a missing function or class raises `VersionError`.

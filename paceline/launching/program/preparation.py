@@ -1,9 +1,7 @@
 """Prepare a process of a command that has imported PyTorch, and may or may not turn out to train."""
 
-import builtins
 import contextlib
 import functools
-import io
 import os
 import subprocess
 import sys
@@ -21,6 +19,7 @@ from paceline.model.free_memory import free_bytes
 from paceline.model.out_of_memory import BEFORE_SPLIT_FIX
 from paceline.model.waiting_blocks import expecting_split, is_split_expected
 from paceline.train.patches import missing_folders
+from paceline.utils.file_patches import OPEN, FilePatches, Function
 
 until_joined = contextlib.ExitStack()
 """Close it when the process joins. The worker then takes over."""
@@ -90,18 +89,18 @@ def _misses_torchrun(error: BaseException) -> bool:
 
 def _leave_appending_to_writer(channel: Channel, project: Path) -> None:
     """Every machine takes itself for the only process, so those that share a disk would repeat each line of a log."""
-    plain, runs = io.open, project / channel.assignment.job["runs"]
+    runs = project / channel.assignment.job["runs"]
 
     def is_shared(path: Path) -> bool:
         is_output = channel.output and path.is_relative_to(channel.output)
         is_own = path.is_relative_to(runs) or path.suffix == ".lock" or any(part[0] == "." for part in path.parts)
         return bool(is_output or (path.is_relative_to(project) and not is_own))
 
-    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def open_file(plain: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         is_log = mode in ("a", "at") and isinstance(file, str | os.PathLike)
         if is_log and is_shared(Path(os.path.abspath(file))):
             plain(file, mode).close()  # The program may expect it to exist.
             file = channel.folder / "appended"
         return plain(file, mode, *args, **kwargs)
 
-    builtins.open = io.open = functools.update_wrapper(functools.partial(open_file), plain)
+    FilePatches().add(open_file, *OPEN)

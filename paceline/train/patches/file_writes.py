@@ -5,10 +5,9 @@ script that starts a thread or a command, whose writes cannot be redirected, get
 """
 
 import contextlib
-import functools
+import importlib
 import itertools
 import os
-import pkgutil
 import re
 import shutil
 import sys
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from paceline.errors import SaveError
+from paceline.utils.file_patches import MODEL_WRITERS, OPEN, REMOVE, RENAME, FilePatches, Function, is_path, real_path
 from paceline.utils.log import notice
 
 WEIGHTS_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
@@ -29,12 +29,10 @@ MAX_BACKUP_BYTES = 4 << 30
 DURING_REPLAY = "while completed epochs replay"
 NUMBER = re.compile(r"-*\d+(?:\.\d+)?")
 
-Function = Callable[..., Any]
-
 _guards: dict[int, FileGuard] = {}
 """The open guard of each thread. Workers can be threads."""
 _lock = threading.RLock()
-_undo = contextlib.ExitStack()
+_patches = FilePatches(applies=lambda: threading.get_ident() in _guards)
 
 
 class FileGuard:
@@ -68,9 +66,9 @@ class FileGuard:
 
     def protects(self, file: Any, is_text: bool = False) -> bool:
         """Return whether a write to `file` must be dropped."""
-        if not isinstance(file, str | bytes | os.PathLike):
+        if not is_path(file):
             return False
-        path = _real(file)
+        path = real_path(file)
         with contextlib.suppress(OSError):
             if path not in self.created and os.path.getsize(path) and os.path.isfile(path):
                 if not self._applies(path, is_text):
@@ -90,7 +88,7 @@ class FileGuard:
         """Return whether `path` must stay in place, because it is or contains a file from before the guard."""
         if os.path.islink(path):
             return False
-        root = Path(_real(path))
+        root = Path(real_path(path))
         files = root.rglob("*") if root.is_dir() else [root]
         return any((_modified_ns(str(file)) or 0) <= self._opened_ns and self.protects(file) for file in files)
 
@@ -99,7 +97,7 @@ class FileGuard:
         in_use = {stream.name for stream in self.redirected if not stream.closed}
         for path in set(self._paths[-2:]) - in_use:
             Path(path).unlink(missing_ok=True)
-        self._paths.append(_real(f"{self._scratch.name}/{len(self._paths)}{Path(_real(file)).suffix}"))
+        self._paths.append(real_path(f"{self._scratch.name}/{len(self._paths)}{Path(real_path(file)).suffix}"))
         self.created.add(self._paths[-1])
         return self._paths[-1]
 
@@ -160,7 +158,7 @@ class FileGuard:
             if _guards.get(self._thread) is self:
                 del _guards[self._thread]
             if not _guards:
-                _undo.close()
+                _patches.remove()
         lost = self._restore_backups()
         for stream, path in list(self.redirected.items()):
             if continues and not stream.closed and not path.endswith(MODEL_SUFFIXES):
@@ -193,10 +191,6 @@ def _extends_series(path: Path, new: set[str]) -> bool:
     return any(NUMBER.split(each.name) == NUMBER.split(path.name) for each in earlier)
 
 
-def _real(file: Any) -> str:
-    return os.path.realpath(os.fsdecode(file))
-
-
 def _modified_ns(path: str) -> int | None:
     with contextlib.suppress(OSError):
         return os.stat(path).st_mtime_ns
@@ -216,24 +210,31 @@ def _model_files() -> list[str]:
                         folders.append(entry.path)
                     yield entry.path
 
-    return [_real(path) for path in itertools.islice(breadth_first(), MAX_SCANNED) if path.endswith(MODEL_SUFFIXES)]
+    return [real_path(path) for path in itertools.islice(breadth_first(), MAX_SCANNED) if path.endswith(MODEL_SUFFIXES)]
 
 
-def _open(guard: FileGuard, plain: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+# The handlers, which get the plain function and its arguments ---------------------------------------------------------
+
+
+def _guard() -> FileGuard:
+    return _guards[threading.get_ident()]
+
+
+def _open(plain: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    guard = _guard()
     if "w" not in mode or not guard.protects(file, "b" not in mode):
         return plain(file, mode, *args, **kwargs)
     stream = plain(guard.scratch_path(file), mode, *args, **kwargs)
-    guard.redirected[stream] = _real(file)
+    guard.redirected[stream] = real_path(file)
     return stream
 
 
-def _rename(guard: FileGuard, plain: Function, /, src: Any, dst: Any, **kwargs: Any) -> None:
-    if kwargs:
-        plain(src, dst, **kwargs)
-    elif _real(dst) in guard.kept_folders:
-        shutil.rmtree(src)
+def _rename(plain: Function, /, src: Any, dst: Any, **_: Any) -> None:
+    guard = _guard()
+    if real_path(dst) in guard.kept_folders:
+        _remove_tree(shutil.rmtree, src)
     elif guard.protects(dst):
-        if _real(src) in guard.created:
+        if real_path(src) in guard.created:
             os.unlink(src)
     elif os.path.isfile(src) and guard.keeps(src):
         shutil.copy(src, dst)
@@ -241,85 +242,51 @@ def _rename(guard: FileGuard, plain: Function, /, src: Any, dst: Any, **kwargs: 
         plain(src, dst)
 
 
-def _remove_tree(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
-    if kwargs.get("dir_fd") is None and os.path.isdir(path) and guard.keeps(path):
-        guard.kept_folders.update(folder for folder, _, _ in os.walk(_real(path)))
+def _remove_tree(plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+    if os.path.isdir(path) and _guard().keeps(path):
+        _guard().kept_folders.update(folder for folder, _, _ in os.walk(real_path(path)))
     else:
         plain(path, *args, **kwargs)
 
 
-def _make_folder(guard: FileGuard, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
-    if _real(path) not in guard.kept_folders or not os.path.isdir(path):
-        guard.note_if_new(_real(path))
+def _make_folder(plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+    if real_path(path) not in _guard().kept_folders or not os.path.isdir(path):
+        _guard().note_if_new(real_path(path))
         plain(path, *args, **kwargs)
 
 
-def _remove(guard: FileGuard, plain: Function, /, path: Any, **kwargs: Any) -> None:
-    if kwargs or os.path.islink(path) or not (_real(path).endswith(MODEL_SUFFIXES) and guard.protects(path)):
-        plain(path, **kwargs)
+def _remove(plain: Function, /, path: Any, **_: Any) -> None:
+    if os.path.islink(path) or not (real_path(path).endswith(MODEL_SUFFIXES) and _guard().protects(path)):
+        plain(path)
 
 
-def _native(position: int) -> Function:
-    """Redirect a writer that opens the path in this argument without Python's `open`."""
-
-    def write(guard: FileGuard, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if len(args) > position and guard.protects(args[position]):
-            args = (*args[:position], guard.scratch_path(args[position]), *args[position + 1 :])
-        return plain(*args, **kwargs)
-
-    return write
-
-
-def _start_helper(guard: FileGuard, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
+def _start_helper(plain: Function, /, *args: Any, **kwargs: Any) -> Any:
     # A daemon, such as a progress bar's, may be cut off at exit, so no script saves its model in one.
     thread = next((each for each in args[:1] if isinstance(each, threading.Thread)), None)
     if thread is None or not (thread.daemon or thread.name.startswith("paceline-")):
-        guard.before_helper()
+        _guard().before_helper()
     return plain(*args, **kwargs)
 
 
-def _open_hdf5(
-    guard: FileGuard, plain: Function, /, file: Any, name: Any, mode: str = "r", *args: Any, **kwargs: Any
-) -> Any:
-    is_dropped = mode == "w" and guard.protects(name)
-    return plain(file, guard.scratch_path(name) if is_dropped else name, mode, *args, **kwargs)
+def _open_hdf5(plain: Function, /, file: Any, name: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    return plain(file, _target_of(name) if mode == "w" else name, mode, *args, **kwargs)
 
 
-WRITERS: dict[str, Function] = {
-    "os.system": _start_helper,
-    "subprocess.Popen.__init__": _start_helper,
-    "threading.Thread.start": _start_helper,
-    "builtins.open": _open,
-    "io.open": _open,
-    "tarfile.bltn_open": _open,
-    "os.rename": _rename,
-    "os.replace": _rename,
-    "os.remove": _remove,
-    "os.unlink": _remove,
-    "os.mkdir": _make_folder,
-    "shutil.rmtree": _remove_tree,
-    "safetensors.torch.serialize_file": _native(1),
-    "safetensors.numpy.serialize_file": _native(1),
-    "torch._C.ScriptModule.save": _native(1),
-    "torch.serialization._open_zipfile_writer": _native(0),
-}
+def _target_of(file: Any) -> Any:
+    return _guard().scratch_path(file) if _guard().protects(file) else file
 
 
 def _patch() -> None:
-    writers = WRITERS | ({"h5py.File.__init__": _open_hdf5} if "h5py" in sys.modules else {})
-    owners = {path: pkgutil.resolve_name(path.rpartition(".")[0]) for path in writers}  # Import before patching.
-    for path, owner in owners.items():
-        name = path.rpartition(".")[2]
-        if (plain := vars(owner).get(name)) is not None:
-            setattr(owner, name, _guarded(plain, writers[path]))
-            _undo.callback(setattr, owner, name, plain)
-
-
-def _guarded(plain: Function, redirect: Function) -> Function:
-    @functools.wraps(plain)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        guard = _guards.get(threading.get_ident())
-        return plain(*args, **kwargs) if guard is None else redirect(guard, plain, *args, **kwargs)
-
-    # A built-in function that a class stores, as in `_unlink = os.unlink`, must not become a method.
-    return call if hasattr(plain, "__get__") else functools.update_wrapper(functools.partial(call), plain)
+    # A module that is imported later could store a patched function for good.
+    for module in ("tarfile", *MODEL_WRITERS):
+        importlib.import_module(module)
+    _patches.add(_start_helper, "os.system", "subprocess.Popen.__init__", "threading.Thread.start")
+    _patches.add(_open, *OPEN, "tarfile.bltn_open")
+    _patches.add(_rename, *RENAME)
+    _patches.add(_remove, *REMOVE)
+    _patches.add(_make_folder, "os.mkdir")
+    _patches.add(_remove_tree, "shutil.rmtree")
+    for writers in MODEL_WRITERS.values():
+        _patches.redirect(_target_of, writers)
+    if "h5py" in sys.modules:
+        _patches.add(_open_hdf5, "h5py.File.__init__")

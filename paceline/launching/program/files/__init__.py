@@ -9,7 +9,7 @@ the first copy in a project's folder. Other copies leave its files alone during 
 3. `inputs.py` keeps the first version of what was read, and `earlier_script.py` runs that of an edited script.
 4. `outputs.py` keeps what was written before a copy starts again, and puts it back when the copy trains.
 5. `hiding.py` lets a setup miss those files, if it has failed beside them or if they hold suspect weights.
-6. `file_calls.py` patches Python's file functions in each process of a copy, with `patching.py`, and calls the above.
+6. `file_calls.py` handles the file calls of each process of a copy, through `utils/file_patches.py`.
 
 These modules load before the script in every Python process of a command, so they import no library.
 """

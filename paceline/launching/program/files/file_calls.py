@@ -19,12 +19,12 @@ from paceline.launching.program.files import hiding
 from paceline.launching.program.files.inputs import InputChanged, Inputs
 from paceline.launching.program.files.journal import Journal, upwards
 from paceline.launching.program.files.outputs import WEIGHTS, Outputs
-from paceline.launching.program.files.patching import NATIVE_WRITERS, Function, Patches
 from paceline.launching.program.files.place import OWNER, TRAINING, Place, is_inside
+from paceline.utils.file_patches import MODEL_WRITERS, OPEN, REMOVE, RENAME, FilePatches, Function
 
 EARLIER_SCRIPT = "paceline.launching.program.files.earlier_script"
 
-IN_BETWEEN = (__name__, Patches.__module__, "os", "collections.abc")
+IN_BETWEEN = (__name__, FilePatches.__module__, "os", "collections.abc")
 """The modules whose frames lie between a handler and the code that reads a variable."""
 
 current: FileCalls | None = None
@@ -61,7 +61,7 @@ class FileCalls:
         self._inputs = Inputs(place, journal)
         self._outputs = Outputs(place, journal)
         self._hiding = hiding.Hiding(place, journal, channel_folder)
-        self._patches = Patches()
+        self._patches = FilePatches()
         self._has_reached_loop = False
         self._is_training = False
         self._streams: weakref.WeakKeyDictionary[IO[Any], str] = weakref.WeakKeyDictionary()
@@ -79,24 +79,17 @@ class FileCalls:
 
     def install(self, after_import: Callable[[str, Function], None]) -> None:
         """Patch the functions for the rest of the process."""
-        for name in ("builtins.open", "io.open"):
-            self._patches.add(name, self._open)
-        self._patches.add("io.open_code", self._open_code)
-        self._patches.add("importlib.machinery.SourceFileLoader.get_code", self._get_code)
-        for name in ("os.remove", "os.unlink", "os.rmdir", "shutil.rmtree"):
-            self._patches.add(name, self._remove)
-        for name in ("os.rename", "os.replace"):
-            self._patches.add(name, self._rename)
-        self._patches.add("os.mkdir", self._make_folder)
-        self._patches.add("os._Environ.__getitem__", self._get_variable)
-        self._hiding.install(self._patches)
-        for module, writers in NATIVE_WRITERS.items():
-            after_import(module, functools.partial(self._patch_writers, writers))
-
-    def _patch_writers(self, writers: Mapping[str, int], _module: object) -> None:
-        for name, position in writers.items():
-            with contextlib.suppress(AttributeError):  # This version of the library has no such function.
-                self._patches.add(name, functools.partial(self._write_natively, position))
+        patches = self._patches
+        patches.add(self._open, *OPEN)
+        patches.add(self._open_code, "io.open_code")
+        patches.add(self._get_code, "importlib.machinery.SourceFileLoader.get_code")
+        patches.add(self._remove, *REMOVE, "os.rmdir", "shutil.rmtree")
+        patches.add(self._rename, *RENAME)
+        patches.add(self._make_folder, "os.mkdir")
+        patches.add(self._get_variable, "os._Environ.__getitem__")
+        self._hiding.install(patches)
+        for module, writers in MODEL_WRITERS.items():
+            after_import(module, functools.partial(patches.redirect, self._for_native_writer, writers))
 
     # The life of a copy -----------------------------------------------------------------------------------------------
 
@@ -249,6 +242,12 @@ class FileCalls:
             self._journal.add("wrote", self._place.copy, path, not os.path.lexists(path))
         return path
 
+    def _for_native_writer(self, file: Any) -> Any:
+        if (path := self._place.own_path(file)) is None:
+            return file
+        target = self._for_writing(path, "w")
+        return file if target == path else target
+
     def _is_left_to_owner(self, path: str) -> bool:
         """Return whether the owner writes this file, or has deleted its folder only for a moment."""
         self._journal.refresh()
@@ -339,12 +338,6 @@ class FileCalls:
             return False
         file = frame.f_code.co_filename
         return "omegaconf" in file or (file.endswith(".py") and self._place.own_path(file) is not None)
-
-    def _write_natively(self, position: int, plain: Function, /, *args: Any, **kwargs: Any) -> Any:
-        if len(args) > position and (path := self._place.own_path(args[position])) is not None:
-            target = self._for_writing(path, "w")
-            args = args if target == path else (*args[:position], target, *args[position + 1 :])
-        return plain(*args, **kwargs)
 
     def _remove(self, plain: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
         if (own := self._place.own_path(path)) is None:

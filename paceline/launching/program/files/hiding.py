@@ -6,14 +6,13 @@ has saved. The files themselves stay where they are, and a shell command still s
 """
 
 import contextlib
-import errno
 import os
 from pathlib import Path
 from typing import Any
 
 from paceline.launching.program.files.journal import Journal
-from paceline.launching.program.files.patching import Entries, Function, Patches
 from paceline.launching.program.files.place import TRAINING, Place
+from paceline.utils.file_patches import FilePatches, missing
 
 # These are empty files in a copy's channel folder.
 FOUND = "files-found"
@@ -73,13 +72,10 @@ class Hiding:
         self._written: set[str] = set()
         self._is_active = bool(self._all_before_ns or self._results_before_ns)
 
-    def install(self, patches: Patches) -> None:
+    def install(self, patches: FilePatches) -> None:
         """Patch the functions that look at files. A usual start hides nothing, and keeps the plain ones."""
         if self._is_active:
-            for name in ("os.stat", "os.lstat"):
-                patches.add(name, self._stat)
-            patches.add("os.listdir", self._list)
-            patches.add("os.scandir", self._scan)
+            patches.hide(self.hides)
 
     def show(self, path: str) -> None:
         """Show a file that this process writes. A further copy writes elsewhere, so the file's time may stay."""
@@ -105,22 +101,4 @@ class Hiding:
 
     def raise_if_hidden(self, file: Any) -> None:
         if self.hides(file):
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(file))
-
-    def _stat(self, plain: Function, /, path: Any, **kwargs: Any) -> Any:
-        self.raise_if_hidden(path)
-        return plain(path, **kwargs)
-
-    def _list(self, plain: Function, /, path: Any = None) -> Any:
-        self.raise_if_hidden(path)
-        names = plain(path)
-        if not self._is_active or isinstance(path, int):
-            return names
-        return [name for name in names if not self.hides(os.path.join(path, name) if path else name)]
-
-    def _scan(self, plain: Function, /, path: Any = None) -> Any:
-        self.raise_if_hidden(path)
-        if not self._is_active or isinstance(path, int):
-            return plain(path)
-        with plain(path) as entries:
-            return Entries([entry for entry in entries if not self.hides(entry.path)])
+            raise missing(file)

@@ -116,7 +116,7 @@ class Outputs:
         for path, kept in self.of_training().items():
             if (only is not None and path not in only) or _is_intact(path, kept, self._folder / kept.name):
                 continue
-            target = _free_name(path) if path in in_use else path
+            target = free_name(f"{path}.before-restart") if path in in_use else path
             shutil.copyfile(self._folder / kept.name, target)  # This keeps the file that open streams write to.
             if kept.own_span is not None:
                 self._write_span(path, *kept.own_span)
@@ -211,10 +211,16 @@ def _is_intact(path: str, kept: KeptFile, copy: Path) -> bool:
     status = os.stat(path)
     if (status.st_size, status.st_mtime_ns) == (kept.size, kept.modified_ns) or os.path.samefile(path, copy):
         return True
+    return begins_with(path, copy)
+
+
+def begins_with(path: str | Path, copy: Path) -> bool:
+    """Return whether a file has all the content of its earlier copy, as after appending to it."""
     with open(path, "rb") as now, copy.open("rb") as before:
         return all(now.read(len(block)) == block for block in iter(lambda: before.read(BLOCK_BYTES), b""))
 
 
-def _free_name(path: str) -> str:
-    names = (f"{path}.before-restart-{number}" for number in itertools.count(1))
+def free_name(stem: str) -> str:
+    """Return the first of the paths STEM-1, STEM-2 and so on that does not exist."""
+    names = (f"{stem}-{number}" for number in itertools.count(1))
     return next(name for name in names if not os.path.lexists(name))
