@@ -2,20 +2,22 @@
 
 import copy
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from paceline.check.report import NotComparable
-from paceline.errors import Stopped
 from paceline.model.serialization.state_dicts import is_storable
 from paceline.train import rng_state
 from paceline.train.data.epoch_order import digest
 
 MAX_DEPTH = 8
+
+
+class NotComparable(Exception):
+    """Says why one process cannot repeat the workers' steps."""
 
 
 def to_plain(batch: Any, depth: int = 0) -> Any:
@@ -74,9 +76,15 @@ def concatenate(first: Any, second: Any, batch_size: int) -> Any:
 
 
 class ReplayedLoader:
-    """Yields recorded batches with their random states, pass by pass. Other attributes are those of `loader`."""
+    """Yields recorded batches with their random states, pass by pass. Other attributes are those of `loader`.
 
-    def __init__(self, loader: Any, batches: list[dict[str, Any]], length: int | None) -> None:
+    `end` is called if the script asks for a pass beyond the recorded ones.
+    """
+
+    def __init__(
+        self, loader: Any, batches: list[dict[str, Any]], length: int | None, end: Callable[[], object]
+    ) -> None:
+        self._end = end
         self._loader, self._batches, self._length = loader, deque(batches), length
         self._like = next(iter(loader), None)
         self._single = self._training_pass()
@@ -107,7 +115,7 @@ class ReplayedLoader:
 
     def _training_pass(self) -> Iterator[Any]:
         if not self._batches:
-            raise Stopped
+            self._end()
         number = self._batches[0]["pass"]
         while self._batches and self._batches[0]["pass"] == number:
             batch = self._batches.popleft()

@@ -7,7 +7,7 @@ several times as far away, and also further than a floor, which covers the noise
 
 import math
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -19,6 +19,9 @@ from paceline.check.report import Finding
 Vector = NDArray[np.float64]
 
 FLOOR = 2e-3
+REPEAT_FLOOR = 1e-4
+"""The floor for runs that should repeat each other's arithmetic exactly."""
+
 FLOOR_IN_ROUNDINGS = 4
 """In half precision, the floor is so many units in the last place."""
 
@@ -76,10 +79,10 @@ def second_run_noise(rounding: float) -> float:
 class Comparison:
     """Judges runs by the spread of two plain ones. Each method compares `found` with `expected`."""
 
-    def __init__(self, first: Sequence[StepRecord], second: Sequence[StepRecord]) -> None:
+    def __init__(self, first: Sequence[StepRecord], second: Sequence[StepRecord], floor: float = FLOOR) -> None:
         self._first = first
         self._second = second
-        self._floor = max(FLOOR, FLOOR_IN_ROUNDINGS * max(each.rounding for each in first))
+        self._floor = max(floor, FLOOR_IN_ROUNDINGS * max(each.rounding for each in first))
         self._initial = _initial_values(first)
         self._gradient_spread = list(_gradient_distances(first, second))
         self._noisy_in_plain_runs = {
@@ -94,8 +97,12 @@ class Comparison:
         }
         """By step, the spread of the median tensor's gradient."""
         too_wide = (step for step, each in self._usual_spread.items() if self._floor + SPREADS * each > MAX_TOLERANCE)
-        self._last_step = min(too_wide, default=len(second) + 1) - 1
+        self._last_step = min(too_wide, default=max((each.step for each in second), default=0) + 1) - 1
         """After this step, the plain runs are too far apart for any judgement."""
+
+    def findings(self, expected: Sequence[StepRecord], found: Sequence[StepRecord]) -> dict[str, Finding]:
+        """Return the results of all three comparisons."""
+        return {each.__name__: each(expected, found) for each in (self.gradients, self.losses, self.weights)}
 
     def gradients(self, expected: Sequence[StepRecord], found: Sequence[StepRecord]) -> Finding:
         spread = self._gradient_spread
@@ -202,6 +209,14 @@ def other_randomness(plain: Sequence[StepRecord], shared: Sequence[StepRecord], 
         draws_in_steps = 2 * (len(set(states)) - 1) > len(states) - 1
         if draws_in_steps and shared[step - 1].random.get(name) != state:
             return f"{DRAWS_NOISE} from {name}, and machines draw other numbers than one process"
+    return ""
+
+
+def changed_setting(one: Mapping[str, float], other: Mapping[str, float], here: str, there: str) -> str:
+    """Describe the first hyperparameter that differs, or return ""."""
+    for key, value in one.items():
+        if abs(value - other.get(key, value)) > 1e-6 * abs(value):
+            return f"{key} is {value:g} {here}, but {other[key]:g} {there}"
     return ""
 
 

@@ -18,9 +18,10 @@ NOISE = 0.75
 
 
 class DropoutSwitch:
-    """Patches the functions of dropout. `was_used` says whether the program has asked for any."""
+    """Turns dropout off, unless it `stays_on`. `was_used` says whether the program has asked for any."""
 
-    def __init__(self) -> None:
+    def __init__(self, stays_on: bool) -> None:
+        self._stays_on = stays_on
         self.was_used = False
         for name in FUNCTIONS:
             setattr(functional, name, self._without_effect(getattr(functional, name)))
@@ -30,7 +31,7 @@ class DropoutSwitch:
         def dropout(input: Tensor, p: float = 0.5, *args: Any, **kwargs: Any) -> Tensor:
             if p:
                 self.was_used = True
-            return plain(input, 0.0, *args, **kwargs)
+            return plain(input, p if self._stays_on else 0.0, *args, **kwargs)
 
         return dropout
 
@@ -43,7 +44,7 @@ class DropoutSwitch:
                 for name, value in list(attributes.items()):
                     is_probability = "drop" in name or (is_layer and name == "p")
                     if is_probability and type(value) is float and 0 < value < 1:
-                        attributes[name] = 0.0
+                        attributes[name] = value if self._stays_on else 0.0
                         self.was_used = True
 
 

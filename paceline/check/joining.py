@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from paceline.check.kept_files import KeptFiles
-from paceline.check.sandbox import SANDBOX, sandbox_folder
+from paceline.check.sandbox import sandbox_folder
 from paceline.client.join_handshake import find_leader
 from paceline.client.reconnection import UNREACHABLE
 from paceline.errors import Interrupted, PacelineError
@@ -37,11 +37,12 @@ def join_check(assignment: Assignment, supervise: Callable[[Assignment], None]) 
         options = assignment.options | {"stage_folder": f"{scratch}/stages", "mirror": ""}
         while table is not None and (plan := CheckPlan.of_job(table)) is not None:
             folder = Path(scratch, str(plan.number))
+            own_plan = replace(plan, folder=str(folder), sandbox=str(folder / "sandbox"))
             job = table | {"command": assignment.job["command"]}  # This machine has accepted only that command.
             error = None
             try:
-                with sandbox_folder(folder / SANDBOX, kept):
-                    supervise(replace(assignment, job=job, options=options, check=replace(plan, folder=str(folder))))
+                with sandbox_folder(Path(own_plan.sandbox), kept):
+                    supervise(replace(assignment, job=job, options=options, check=own_plan))
             except Interrupted:
                 raise
             except PacelineError as ended:

@@ -1,8 +1,9 @@
-"""Record a program that trains as it does without paceline."""
+"""Record a program that trains as it does without paceline: in one process, or as a rank of its own DDP."""
 
-import functools
 import math
-from collections.abc import Callable, Sequence
+import os
+import time
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -12,9 +13,8 @@ from torch.optim import Optimizer
 
 from paceline import job as jobs
 from paceline.check import dropout
-from paceline.check.outside_effects import before_outside_effect
-from paceline.check.recorder import Recorder, layer_buffers, record_tensor, surround
-from paceline.check.records import CUT_SHORT, StepRecord, TensorRecord
+from paceline.check.recorder import KILLED_WITHIN_S, Recorder, layer_buffers, record_tensor, surround
+from paceline.check.records import StepRecord, TensorRecord
 from paceline.launching.program.channel import Channel
 from paceline.launching.program.check_plan import CheckPlan
 from paceline.utils.torch_private import ConvolutionBase, own_parameters
@@ -27,17 +27,13 @@ SPARSE_SHARE = 1 / 32
 
 
 class PlainRecorder(Recorder):
-    """The first plain run only watches. The second also adds rounding noise, and so shows how far training spreads it.
-
-    Attributes:
-        is_end_announced: Whether a library will call `end` when training is over.
-    """
+    """The first plain run only watches. The second adds rounding noise, to show how far training spreads it."""
 
     def __init__(self, channel: Channel, plan: CheckPlan) -> None:
         super().__init__(channel, plan)
-        self.is_end_announced = False
-        self.gathered: list[Any] = []
-        self.uses_own_generator = False
+        self._is_ddp = bool(channel.assignment.job["ddp"])
+        self._is_follower = self._is_ddp and os.environ.get("RANK", "0") != "0"
+        """Only rank 0 records. Its gradients are those of all ranks."""
         self._rounding = torch.finfo(torch.float32).eps
         self._modules: list[nn.Module] = []
         self._initial: dict[str, bytes] = {}
@@ -50,21 +46,10 @@ class PlainRecorder(Recorder):
         if plan.role == "second":
             surround(Optimizer, "add_param_group", self._add_group)
 
-    @functools.cached_property
-    def _worker(self) -> Any:
+    def join(self) -> Any:
         from paceline.check.plain_worker import OnlyWorker  # Only a program that mentions paceline needs it.
 
         return OnlyWorker(jobs.job(**self._channel.assignment.job), self)
-
-    def worker(self) -> Any:
-        return self._worker
-
-    @property
-    def version(self) -> int:
-        return self.step
-
-    def prepare(self, things: Sequence[Any]) -> tuple[Any, ...]:
-        return tuple(things)
 
     def _is_recorded(self, optimizer: Optimizer) -> bool:
         return True
@@ -79,13 +64,14 @@ class PlainRecorder(Recorder):
 
     def _begin_training(self) -> None:
         self._is_training = True
-        self._channel.claim()
+        if not self._is_follower:
+            self._channel.claim()
         self._modules = dropout.all_modules()
         for module in self._modules:
             for parameter in filter(lambda each: each is not None, own_parameters(module).values()):
                 self._note_precision(module, parameter)
-        if self._plan.role == "first" and not self.is_end_announced:
-            before_outside_effect(self._end_before_publishing)
+        if self._plan.role == "first":
+            self._end_before_publishing()
 
     def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
         found = [record_tensor(key, "", each, each.grad) for key, each in parameters.items()]
@@ -98,7 +84,14 @@ class PlainRecorder(Recorder):
 
     def _deliver(self, record: StepRecord) -> None:
         record.rounding = self._rounding
-        record.write(self._folder)
+        if not self._is_follower:
+            record.write(self._folder)
+
+    def _await_kill(self) -> None:
+        if self._is_follower:  # Rank 0 may still be writing its record.
+            time.sleep(KILLED_WITHIN_S)
+        elif self._channel.assignment.place is None:  # With `--ddp`, the end of rank 0 ends the other ranks.
+            super()._await_kill()
 
     def _clip(self, plain: Callable[..., None], parameters: Any, max_norm: float, norm: Tensor, *args: Any) -> None:
         if max_norm < math.inf:
@@ -137,14 +130,6 @@ class PlainRecorder(Recorder):
         if self._plan.rounding > SPARSE_ABOVE:
             noise = torch.where(noise.abs() < SPARSE_SHARE, noise.sign(), 0)
         return (values + values * noise * self._plan.rounding).to(values.dtype)
-
-    # Programs of unknown length ---------------------------------------------------------------------------------------
-
-    def _end_before_publishing(self, effect: str) -> None:
-        """A loop with too few steps goes on to its publishing code, and the sandbox protects only files."""
-        if self.step:
-            (self._folder / CUT_SHORT).write_text(effect)
-            self.end()
 
 
 def _may_use_tf32(module: nn.Module) -> bool:

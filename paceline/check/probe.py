@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.model.sparse.embedding import find_embeddings
-from paceline.utils.torch_private import BatchNormBase, DropoutBase, non_persistent_buffers
+from paceline.utils.torch_private import BatchNormBase, non_persistent_buffers
 
 
 class Probe:
@@ -23,12 +23,6 @@ class Probe:
         self.parameters = {name: p for name, p in self.model.named_parameters() if id(p) in stepped}
         self.tables = find_embeddings(self.model)
         self.batch_norms = {name: each for name, each in self.model.named_modules() if isinstance(each, BatchNormBase)}
-        self.dropouts = [
-            (module, name)
-            for module in self.model.modules()
-            for name, value in vars(module).items()
-            if type(value) is float and 0 < value < 1 and ("drop" in name or isinstance(module, DropoutBase))
-        ]
         self._nodes: list[Any] = []
 
     def weights(self) -> dict[str, Tensor]:
@@ -65,8 +59,6 @@ class Probe:
                 self._nodes.append(node)  # A parameter holds its node only weakly.
 
     def neutralize(self) -> None:
-        """Switch off dropout and batch statistics, so that an example's output does not depend on its batch."""
-        for module, name in self.dropouts:
-            setattr(module, name, 0.0)
+        """Switch off batch statistics, so that an example's output does not depend on its batch."""
         for norm in self.batch_norms.values():
             norm.register_forward_pre_hook(lambda module, _: setattr(module, "training", False))

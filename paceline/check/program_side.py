@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from paceline.check.sandbox import SANDBOX, Sandbox
+from paceline.check.sandbox import Sandbox
+from paceline.launching.program import check_plan
 from paceline.launching.program.channel import Channel
+from paceline.launching.program.check_plan import CheckPlan
 
 if TYPE_CHECKING:
     from paceline.check.recorder import Recorder
@@ -23,7 +26,7 @@ TRACKERS_OFF = {
 """For a program that starts a tracker itself."""
 
 recorder: Recorder | None = None
-"""It exists once the process has imported PyTorch."""
+"""It exists once the process has imported PyTorch, or in a check of workers once it has joined."""
 
 
 def start(after_import: Callable[[str, Callable[[Any], object]], None]) -> bool:
@@ -33,18 +36,45 @@ def start(after_import: Callable[[str, Callable[[Any], object]], None]) -> bool:
     plan = channel.assignment.check
     assert plan is not None
     stages = channel.assignment.options.get("stage_folder", "")
-    own_folders = [str(channel.folder.parent), plan.folder, plan.run_folder, stages]
-    Sandbox(os.path.join(plan.folder, SANDBOX), own_folders).install(after_import)
+    own_folders = [str(channel.folder.parent), plan.folder, plan.trace, plan.run_folder, stages]
+    Sandbox(plan.sandbox, own_folders).install(after_import)
     os.environ.update(TRACKERS_OFF, MLFLOW_TRACKING_URI=f"sqlite:///{plan.folder}/mlflow.db")
-    after_import("torch", lambda _: _start_recorder(channel))
-    return plan.role != "shared"
+    if channel.assignment.job["ddp"]:
+        _seed_rank(channel.assignment.job["seed"], after_import)
+    after_import("torch", lambda _: _start_recorder(channel, plan))
+    check_plan.join = functools.cache(lambda: _join(channel, plan))
+    return plan.role in ("first", "second")
 
 
-def _start_recorder(channel: Channel) -> None:
-    from paceline.check.plain_recorder import PlainRecorder
-    from paceline.check.shared_recorder import SharedRecorder
+def _seed_rank(seed: int, after_import: Callable[[str, Callable[[Any], object]], None]) -> None:
+    """Neither torchrun nor `--ddp` seeds a program, but the runs of a check must draw alike."""
+    seed += int(os.environ.get("RANK", "0"))
+    after_import("random", lambda module: module.seed(seed))
+    after_import("numpy.random", lambda module: module.seed(seed))
+    after_import("torch", lambda module: module.manual_seed(seed))
 
+
+def _start_recorder(channel: Channel, plan: CheckPlan) -> None:
     global recorder
-    plan = channel.assignment.check
-    assert plan is not None
-    recorder = SharedRecorder(channel, plan) if plan.role == "shared" else PlainRecorder(channel, plan)
+    if plan.role in ("first", "second") or channel.assignment.job["ddp"]:
+        from paceline.check.plain_recorder import PlainRecorder
+
+        recorder = PlainRecorder(channel, plan)
+    elif plan.role == "shared":
+        from paceline.check.shared_recorder import SharedRecorder
+
+        recorder = SharedRecorder(channel, plan)
+
+
+def _join(channel: Channel, plan: CheckPlan) -> Any:
+    """The workers' recorders start only now. They import most of paceline, which may itself be importing PyTorch."""
+    global recorder
+    if plan.role == "workers":
+        from paceline.check.worker_recorder import WorkerRecorder
+
+        recorder = WorkerRecorder(channel, plan)
+    elif recorder is None:
+        from paceline.check.reference import reference_for
+
+        recorder = reference_for(channel, plan)
+    return recorder.join()

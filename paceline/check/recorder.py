@@ -1,10 +1,11 @@
-"""Record each update of a program, and end the program after the last one. The plain and shared runs both use this."""
+"""Record each update of a program, and end the program after the last one. Every run of a check uses this."""
 
 import contextlib
 import functools
 import math
 import os
 import random
+import signal
 import sys
 import time
 from abc import ABC, abstractmethod
@@ -20,13 +21,21 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from paceline.check.dropout import DropoutSwitch, make_noise_constant
-from paceline.check.records import SAMPLE_SIZE, MachineRecord, StepRecord, TensorRecord
+from paceline.check.outside_effects import before_outside_effect
+from paceline.check.records import CUT_SHORT, SAMPLE_SIZE, MachineRecord, StepRecord, TensorRecord
+from paceline.errors import PacelineError
 from paceline.launching.program.channel import Channel
-from paceline.launching.program.check_plan import ENDED, CheckPlan
+from paceline.launching.program.check_plan import ENDED, KEY, CheckPlan
 from paceline.model import trees
+from paceline.model.float32 import full_precision
+from paceline.utils.log import notice
 from paceline.utils.torch_private import DataLoaderIterator, non_persistent_buffers, own_buffers, own_parameters
 
 KILLED_WITHIN_S = 30.0
+POLL_S = 0.05
+LEAVING_S = 10.0
+"""After the last step, the other processes get this long to finish their records, and the server its checkpoint."""
+
 SKETCH_ROWS = 2048
 """A large gradient is converted to float32 in pieces of so many rows."""
 
@@ -36,13 +45,20 @@ class Recorder(ABC):
 
     Attributes:
         step: The number of updates so far. A step that a loss scaler skips is none.
+        may_end_early: Whether the program's training may be over before the plan's last step.
+        is_end_announced: Whether a library will then call `end`.
     """
+
+    may_end_early = True
 
     def __init__(self, channel: Channel, plan: CheckPlan) -> None:
         self.step = plan.done_steps
+        self.is_end_announced = False
         self._channel = channel
         self._plan = plan
-        self._dropout = DropoutSwitch()
+        self._dropout = DropoutSwitch(stays_on=plan.keeps_dropout)
+        self._modes = contextlib.ExitStack()
+        """They last until the process is killed."""
         self._optimizers: list[Optimizer] = []
         self._is_training = False
         self._is_noise_due = plan.has_constant_noise
@@ -59,20 +75,20 @@ class Recorder(ABC):
         surround(DataLoaderIterator, "__next__", self._read_batch)
 
     @abstractmethod
-    def worker(self) -> Any:
-        """Return what `paceline.join()` gives the program."""
+    def join(self) -> Any:
+        """Return what `paceline.join()` gives the program. It is called at most once."""
 
-    @abstractmethod
     def _is_recorded(self, optimizer: Optimizer) -> bool:
-        """Return whether this optimizer is the program's."""
+        """Return whether this optimizer is the program's. By default, those are that a worker has prepared."""
+        return getattr(type(optimizer), "is_prepared", False)
 
-    @abstractmethod
     def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
         """Record those of the stepped parameters, given by key, that this process holds, and their layers' buffers."""
+        return []
 
-    @abstractmethod
     def _deliver(self, record: StepRecord) -> None:
         """Complete and store a record that describes only this process."""
+        record.write(self._folder)
 
     def _before_update(self, parameters: dict[str, Tensor]) -> None:
         """Is called before each step of the program's optimizers."""
@@ -88,10 +104,61 @@ class Recorder(ABC):
             for stream in (sys.stdout, sys.stderr):
                 with contextlib.suppress(OSError, ValueError):
                     stream.flush()
-            self._channel.refuse(ENDED, "")
-            time.sleep(KILLED_WITHIN_S)
+            self._await_kill()
         finally:
             os._exit(1)
+
+    def _await_kill(self) -> None:
+        self._channel.refuse(ENDED, "")
+        time.sleep(KILLED_WITHIN_S)
+
+    def _end_before_publishing(self) -> None:
+        """A loop with too few steps goes on to its publishing code, and the sandbox protects only files."""
+
+        def end(effect: str) -> None:
+            if self.step:
+                (self._folder / CUT_SHORT).write_text(effect)
+                self.end()
+
+        if not self.is_end_announced:
+            before_outside_effect(end)
+
+    def _begin_only_phase(self) -> None:
+        """Call this at `prepare` in a check of workers, whose fixed tolerances need true float32."""
+        if self._is_training:  # Only the first training phase is compared.
+            self.end()
+        self._is_training = True
+        self._dropout.clear_probabilities()
+        self._modes.enter_context(full_precision(torch.accelerator.current_accelerator() or torch.device("cpu")))
+
+    def _join_run(self) -> Any:
+        """Join the shared run as under `paceline run`, and return the worker."""
+        from paceline.run.launcher.joined_program import join_program
+
+        worker = join_program()
+        worker.args.pop(KEY, None)
+        worker._context.state.checkpointer.is_optional = True  # noqa: SLF001  # A program that cannot save trains on.
+        before_outside_effect(self._end_if_unwinding)
+        return worker
+
+    def _end_if_unwinding(self, _effect: str) -> None:
+        """After Ctrl-C or a failure of the run, a `finally` block must not publish either."""
+        error = sys.exception()
+        if isinstance(error, PacelineError):
+            self._channel.report_end(error)
+            os.killpg(0, signal.SIGKILL)
+        elif isinstance(error, KeyboardInterrupt | SystemExit):
+            self.end()
+
+    def _await_checkpoint(self, worker: Any) -> None:
+        """Stay in the run until it has its checkpoint. The first process that is killed ends the run."""
+        from paceline.store.checkpoints import checkpoint_folder
+
+        refusal = worker._context.state.checkpointer.refusal  # noqa: SLF001
+        if refusal:  # The server announces that only of automatic checkpoints.
+            notice(f"this run saves no checkpoints: {refusal}")
+        elif self._channel.assignment.is_local and any(worker.job.saves) and not self._plan.done_steps:
+            wait_until(lambda: checkpoint_folder.any_saved(Path(self._plan.run_folder)))
 
     # PyTorch's calls --------------------------------------------------------------------------------------------------
 
@@ -141,14 +208,19 @@ class Recorder(ABC):
         norms = [float(each) for each in self._norms]
         self._losses.clear()
         self._norms.clear()
-        if not getattr(optimizer, "found_inf", False):
+        if self._count_update(optimizer):
             self._record(optimizer, losses, norms)
+
+    def _count_update(self, optimizer: Optimizer) -> bool:
+        """Advance `step` and return True if the optimizer's step has updated the model."""
+        is_update = not getattr(optimizer, "found_inf", False)
+        self.step += is_update
+        return is_update
 
     def _record(self, optimizer: Optimizer, losses: list[float], norms: list[float]) -> None:
         if torch.accelerator.is_available():
             torch.accelerator.synchronize()
         seconds = time.perf_counter() - self._began_s
-        self.step += 1
         own = MachineRecord(self._tensors(self._parameters_of(optimizer)), losses, norms)
         record = StepRecord(self.step, [own], seconds, _random_hashes(), self._batches)
         record.has_dropout = self._dropout.was_used
@@ -181,6 +253,13 @@ def surround(owner: Any, name: str, around: Callable[..., Any]) -> None:
     setattr(owner, name, call)
 
 
+def wait_until(is_done: Callable[[], bool]) -> None:
+    """Wait for another process, but at most `LEAVING_S`."""
+    until_s = time.monotonic() + LEAVING_S
+    while not is_done() and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+
+
 def layer_buffers(module: nn.Module, keys: dict[int, str]) -> Iterator[tuple[str, str, Tensor]]:
     """Yield the key, attribute and value of a trained layer's persistent buffers. `keys` is by a parameter's id."""
     if key := next((keys[id(each)] for each in own_parameters(module).values() if id(each) in keys), None):
@@ -200,7 +279,10 @@ def record_tensor(key: str, name: str, value: Tensor, gradient: Tensor | None) -
 
 
 def _flat(tensor: Tensor) -> Tensor:
-    dense = tensor.detach().to_dense()
+    local = tensor.detach()
+    if hasattr(local, "to_local"):  # With `--ddp`, a program may shard its own model.
+        local = local.to_local()
+    dense = local.to_dense()
     return (torch.view_as_real(dense.resolve_conj()) if dense.is_complex() else dense).reshape(-1)
 
 

@@ -9,6 +9,9 @@ from paceline.utils.atomic_files import atomic_write
 CUT_SHORT = "cut-short"
 """The file among a run's records that says what the program was about to do when the check ended it."""
 
+FINDING = "finding.json"
+"""The file in which a process that repeats the workers' steps keeps its result so far."""
+
 SAMPLE_SIZE = 509
 """The most numbers that stand for one tensor. It is a prime, so that no layer's rows line up with it."""
 
@@ -18,10 +21,10 @@ class TensorRecord(msgspec.Struct):
 
     Attributes:
         key: Its place among the optimizers' parameters, which is the same in all runs.
-        name: Its name in the model. Only a shared run knows that.
+        name: Its name in the model. A plain run does not know that.
         rounding: The relative precision of its dtype.
         values: A fixed sample of its elements.
-        initial: That sample before its first update. Only a plain run's first record of a tensor has it.
+        initial: That sample before its first update. Only a run's first record of a tensor can have it.
         gradient: The same sample of the gradient with which the optimizer has stepped, if there was one.
         sketch: Sums of all elements of that gradient with random signs. They keep distances between gradients.
     """
@@ -61,7 +64,7 @@ class StepRecord(msgspec.Struct):
         random: A hash of each global random generator's state.
         batches: Hashes of the batches that DataLoaders have yielded since the previous update.
         rounding: The relative precision of the least precise arithmetic so far.
-        has_dropout: Whether the check has turned off any dropout so far.
+        has_dropout: Whether the check has met any dropout so far.
     """
 
     step: int

@@ -1,7 +1,7 @@
 """Repeat a recorded run in one process, with the script's own optimizer object and none of paceline's exchange.
 
 After each comparison the model takes the workers' weights, so that rounding does not grow from step to step. The
-optimizer's state stays its own.
+optimizer's state stays its own. Each step can therefore be compared here, in full and with a fixed tolerance.
 """
 
 import functools
@@ -9,9 +9,9 @@ import itertools
 import logging
 import types
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -20,19 +20,19 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.overrides import TorchFunctionMode
 
 from paceline import job as jobs
-from paceline.check.batches import ReplayedLoader, concatenate
-from paceline.check.differences import changed_setting, first_difference
+from paceline.check.batches import NotComparable, ReplayedLoader, concatenate
+from paceline.check.comparison import changed_setting
 from paceline.check.plain_worker import PlainWorker
 from paceline.check.probe import Probe
-from paceline.check.report import Finding, NotComparable
+from paceline.check.recorder import Recorder, surround
+from paceline.check.records import FINDING, StepRecord
+from paceline.check.report import Finding
 from paceline.check.trace import Call, Trace
-from paceline.client.interrupts import runs_script
-from paceline.errors import Stopped
-from paceline.job import Job
-from paceline.launching.script.loading import TrainFunction
+from paceline.launching.program import preparation
+from paceline.launching.program.channel import Channel
+from paceline.launching.program.check_plan import CheckPlan
 from paceline.model.optimizers.introspection import is_optimizer
 from paceline.train import rng_state
-from paceline.train.base_worker import BaseWorker
 from paceline.train.data.batch_size import batch_size_of
 from paceline.train.data.epoch_order import digest
 from paceline.train.optim.wrappers import PreparedScheduler
@@ -46,21 +46,29 @@ OTHER_SCHEDULE = ", at the workers' learning rates. The script's schedule depend
 DRAWS = ("rand", "randn", "randint", "bernoulli", "multinomial", "normal", "uniform")
 
 
-class Reference:
+def reference_for(channel: Channel, plan: CheckPlan) -> Reference:
+    """Return the recorder of a run that repeats the plan's trace."""
+    if plan.role == "one process":
+        return Reference(channel, plan)
+    is_library = Trace(Path(plan.trace)).read("start")["is_library"]
+    return (LibraryReference if is_library else GlobalBatchReference)(channel, plan)
+
+
+class Reference(Recorder):
     """Computes worker 0's batches, and averages worker 1's recorded gradients into each backward pass.
 
-    All code after the backward pass therefore sees the gradient of both batches, as it does in one process. The
-    `Finding` goes to the file `result`.
+    All code after the backward pass therefore sees the gradient of both batches, as it does in one process.
     """
 
     tolerance = 1e-3
 
-    def __init__(self, folder: Path, job: Job, result: Path) -> None:
-        self._trace, self._job, self._result = Trace(folder), job, result
-        self.version = -1
-        self.uses_own_generator = self._is_half = self._was_edited = False
+    def __init__(self, channel: Channel, plan: CheckPlan) -> None:
+        super().__init__(channel, plan)
+        self.step = -1
+        self._trace = Trace(Path(plan.trace))
+        self._job = jobs.job(**channel.assignment.job)
+        self._uses_own_generator = self._is_half = self._was_edited = False
         self._was_due = True
-        self._finding: Finding | None = None
         self._obstacle = ""
         self._loader: ReplayedLoader | None = None
         self._pending: dict[str, Tensor] = {}
@@ -68,39 +76,56 @@ class Reference:
         self._noise: dict[str, Tensor] = {}
         self._after_backward: dict[str, float] = {}
 
-    def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
+    def join(self) -> PlainWorker:
+        self._channel.claim()
+        preparation.until_joined.close()
         self._steps = {step: self._paired_calls(step) for step in self._trace.steps}
-        self.gathered = [each for pairs in self._steps.values() for call, _ in pairs for each in call.gathered]
-        try:
-            with (worker := PlainWorker(self._job, self)).cleanup:
-                self._run(train, worker)
-        except SystemExit:  # including Stopped
-            pass
-        except NotComparable as reason:
-            self._obstacle, self._last = str(reason), self.version
-        self._result.write_bytes(msgspec.json.encode(self._finding or self._conclude()))
+        self._gathered = [each for pairs in self._steps.values() for call, _ in pairs for each in call.gathered]
+        self._worker = worker = PlainWorker(self._job, self)
+        surround(worker, "prepare", self._prepare)
+        if worker.data_world > 1:
+            surround(worker, "all_gather", self._all_gather)
+        return worker
 
-    @runs_script
-    def _run(self, train: TrainFunction, worker: BaseWorker) -> None:
-        train(worker)
+    def _all_gather(self, _plain: object, /, name: str, *_: Any, **__: Any) -> Any:
+        for index, (recorded, _values) in enumerate(self._gathered):
+            if recorded == name:
+                return self._gathered.pop(index)[1]
+        return self._give_up(f"the workers made no call of all_gather({name!r}) here")
+
+    # The result -------------------------------------------------------------------------------------------------------
+
+    def _report(self, finding: Finding) -> None:
+        (self._folder / FINDING).write_bytes(msgspec.json.encode(finding))
+
+    def _give_up(self, reason: str) -> NoReturn:
+        """End a comparison that has no meaning from this step on."""
+        self._obstacle = reason
+        self._last = self.step
+        self._report(self._conclude())
+        self.end()
 
     def _conclude(self) -> Finding:
-        if self.version < self._last:
+        """Return the finding if the script ends now."""
+        if self.step < self._last:
             cause = "the loop skips steps or stops by a value that each worker computes from its own batch"
-            return Finding("differs", f"one process never made step {self.version + 1}", cause, self.version + 1)
-        if self.version < 1:
+            return Finding("differs", f"one process never made step {self.step + 1}", cause, self.step + 1)
+        if self.step < 1:
             return Finding("not checked", self._obstacle)
         rest = f"; later ones were not checked, because {self._obstacle}" if self._obstacle else ""
-        return Finding("agrees", f"{self.version} steps{rest}")
+        return Finding("agrees", f"{self.step} steps{rest}")
 
     def _paired_calls(self, step: int) -> list[tuple[Call, Call]]:
         return list(itertools.zip_longest(self._trace.calls(step), self._trace.peer.calls(step), fillvalue=Call()))
 
     # Preparing --------------------------------------------------------------------------------------------------------
 
-    def prepare(self, things: Sequence[Any]) -> tuple[Any, ...]:
+    def _prepare(self, plain: Callable[..., Any], /, *things: Any, **options: Any) -> Any:
         """Return the script's own models and optimizers, with a loader of the recorded batches."""
-        self._probe = probe = self._make_probe(things)
+        self._begin_only_phase()
+        self._probe = probe = Probe(things)
+        if not self._plan.keeps_dropout:
+            probe.neutralize()
         start = self._trace.read("start")
         loader = next((t for t in things if not (isinstance(t, nn.Module | LRScheduler) or is_optimizer(t))), None)
         batches = self._comparable_batches(loader)
@@ -108,17 +133,14 @@ class Reference:
             id(each): PreparedScheduler(each, lambda: self._was_due) for each in things if isinstance(each, LRScheduler)
         }
         if loader is not None:
-            replaced[id(loader)] = self._loader = ReplayedLoader(loader, batches, start.get("length"))
+            replaced[id(loader)] = self._loader = ReplayedLoader(loader, batches, start.get("length"), self.end)
         for index, optimizer in enumerate(probe.optimizers):
             self._observe(index, optimizer)
         probe.on_gradient(self._on_gradient, self._after_gradient)
         self._is_half = any(p.element_size() < 4 for p in probe.parameters.values())
         rng_state.restore(start["random"])
-        self._advance(self._trace.weights(0))
-        return tuple(replaced.get(id(each), each) for each in things)
-
-    def _make_probe(self, things: Sequence[Any]) -> Probe:
-        return Probe(things)
+        self._advance(self._trace.weights(0, probe.model))
+        return plain(*(replaced.get(id(each), each) for each in things), **options)
 
     def _comparable_batches(self, loader: Any) -> list[dict[str, Any]]:
         """Find the `_last` step that one process can repeat, and return the batches up to it."""
@@ -130,13 +152,13 @@ class Reference:
                         raise NotComparable(own.obstacle or peer.obstacle)
                     if step != self._last + 1 or own == Call():
                         raise NotComparable(f"worker 0 had fewer batches than worker 1 in step {self._last + 1}")
-                    batches += self._batches(own, peer, loader)
+                    batches += self._batches_of(own, peer, loader)
                 self._last = step
         except NotComparable as reason:
             self._obstacle = str(reason)
         return batches
 
-    def _batches(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
+    def _batches_of(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
         return own.batches
 
     def _observe(self, index: int, optimizer: Any) -> None:
@@ -154,7 +176,7 @@ class Reference:
     # Gradients --------------------------------------------------------------------------------------------------------
 
     def _begin_call(self, index: int) -> None:
-        pairs = self._steps[self.version + 1]
+        pairs = self._steps[self.step + 1]
         self._index, self._is_due, (self._own, self._peer) = index, index + 1 == len(pairs), pairs[index]
         total = sum(call.weight for pair in pairs for call in pair) or 1.0
         self._own_share, self._peer_share = self._shares(self._own.weight / total, self._peer.weight / total)
@@ -200,8 +222,8 @@ class Reference:
 
     def _step(self, optimizer: int, step: Callable[[], object]) -> None:
         probe, self._was_due = self._probe, self._is_due
-        if len(self._steps[self.version + 1]) > 1 and len(probe.optimizers) > 1:
-            raise NotComparable("worker.accumulate() is used with several optimizers")
+        if len(self._steps[self.step + 1]) > 1 and len(probe.optimizers) > 1:
+            self._give_up("worker.accumulate() is used with several optimizers")
         if not self._is_due:
             self._begin_call(self._index + 1)
             return
@@ -214,11 +236,12 @@ class Reference:
             table.scale_gradients(self._own_share)
             table._gradients += [(ids, rows * self._peer_share) for ids, rows in self._of_peer["rows"].get(name, ())]  # noqa: SLF001
             if table.has_gradients:
-                table.update(self.version + 1)
-        found, tolerance = self._trace.weights(self.version + 1), HALF_TOLERANCE if self._is_half else self.tolerance
-        if finding := first_difference(self.version + 1, before, self._compared(), found, tolerance, self._noise):
-            self._finding = msgspec.structs.replace(finding, cause=self._cause(finding, settings))
-            raise Stopped
+                table.update(self.step + 1)
+        found = self._trace.weights(self.step + 1, probe.model)
+        tolerance = HALF_TOLERANCE if self._is_half else self.tolerance
+        if finding := _first_difference(self.step + 1, before, self._compared(), found, tolerance, self._noise):
+            self._report(msgspec.structs.replace(finding, cause=self._cause(finding, settings)))
+            self.end()
         self._advance(found)
 
     def _inspect_gradients(self) -> None:
@@ -241,10 +264,12 @@ class Reference:
         for name, tensor in self._probe.weights().items():
             tensor.data.copy_(weights.get(name, tensor.data))
         self._buffers = {name: tensor for name, tensor in weights.items() if name not in self._probe.parameters}
-        self.version += 1
-        if self.version >= self._last:
-            raise Stopped
-        self._recorded = self._trace.peer.read("gradients", self.version + 1)
+        self.step += 1
+        self._report(self._conclude())
+        self._deliver(StepRecord(self.step, []))  # It shows the progress.
+        if self.step >= self._last:
+            self.end()
+        self._recorded = self._trace.peer.read("gradients", self.step + 1)
         self._begin_call(0)
 
     def _cause(self, finding: Finding, settings: dict[str, float]) -> str:
@@ -276,25 +301,18 @@ class GlobalBatchReference(Reference):
     tolerance = 1e-2
     """Another batch size rounds differently, which can flip a ReLU."""
 
-    @runs_script
-    def _run(self, train: TrainFunction, worker: BaseWorker) -> None:
-        try:
-            with torch.compiler.set_stance("force_eager"), _Calls(self._on_call):
-                train(worker)
-        except Exception as error:
-            raise NotComparable(f"the script fails on a batch of twice the size: {error!r}") from error
+    def join(self) -> PlainWorker:
+        worker = super().join()
+        self._modes.enter_context(torch.compiler.set_stance("force_eager"))
+        self._modes.enter_context(_Calls(self._on_call))
+        return worker
 
     def _on_call(self, name: str, options: dict[str, Any], result: Any) -> None:
-        if self.version >= 0 and torch.is_grad_enabled():
-            self.uses_own_generator |= options.get("generator") is not None
+        if self.step >= 0 and torch.is_grad_enabled():
+            self._uses_own_generator |= options.get("generator") is not None
             self._is_half |= isinstance(result, Tensor) and result.dtype in (torch.float16, torch.bfloat16)
 
-    def _make_probe(self, things: Sequence[Any]) -> Probe:
-        probe = Probe(things)
-        probe.neutralize()
-        return probe
-
-    def _batches(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
+    def _batches_of(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
         if loader is None:
             raise NotComparable("the batches do not come from a loader given to worker.prepare()")
         if not peer.batches:
@@ -312,10 +330,11 @@ class GlobalBatchReference(Reference):
         return self._probe.weights()
 
     def _cause(self, finding: Finding, settings: dict[str, float]) -> str:
-        if self.uses_own_generator or (self._loader is not None and self._loader.drew_random()):
-            raise NotComparable("the step draws random numbers, and a larger batch is expected to get other ones")
+        drew_random = self._loader is not None and self._loader.drew_random()
+        if self._uses_own_generator or self._worker.has_given_seed or drew_random:
+            self._give_up("the step draws random numbers, and a larger batch is expected to get other ones")
         if any(not norm.track_running_stats for norm in self._probe.batch_norms.values()):
-            raise NotComparable("batch norm without running statistics always depends on the batch")
+            self._give_up("batch norm without running statistics always depends on the batch")
         if finding.parameter not in self._probe.parameters:
             return "each worker updates this buffer from its own batch, and paceline only averages the results"
         return self._setting_cause(settings) or (
@@ -327,17 +346,18 @@ class GlobalBatchReference(Reference):
 
 
 class LibraryReference(GlobalBatchReference):
-    """Runs a library's loop as the only worker, on its own loader at twice the batch size."""
+    """Runs a library's loop as the only worker, on its own loader at the batch size of all workers."""
 
-    def __call__(self, train: TrainFunction, idle: BaseWorker) -> None:
+    def join(self) -> PlainWorker:
         loader = self._trace.read("loader")  # There is none if the script's batch size is the global one.
         logging.getLogger("paceline").addFilter(lambda _: False)  # Warnings about the doubled batches would mislead.
         self._took_rates = False
         self._is_resizable = loader is None or bool(loader["batch_size"])
-        self._job = jobs.job(self._job, workers=1, batch_size=2 * loader["batch_size"] if loader else 0)
-        super().__call__(train, idle)
+        batch_size = self._job.workers * self._job.parallel.fsdp * loader["batch_size"] if loader else 0
+        self._job = jobs.job(self._job, workers=1, fsdp=1, batch_size=batch_size)
+        return super().join()
 
-    def _batches(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
+    def _batches_of(self, own: Call, peer: Call, loader: Any) -> list[dict[str, Any]]:
         if not self._is_resizable:
             raise NotComparable("the training loader has no batch size that could be doubled")
         return []
@@ -345,7 +365,7 @@ class LibraryReference(GlobalBatchReference):
     def _on_call(self, name: str, options: dict[str, Any], result: Any) -> None:
         """Loaders shuffle with generators of their own, and one process gets the same order from them."""
         super()._on_call(name, {}, result)
-        self.uses_own_generator |= self.version >= 0 and name.removesuffix("like").rstrip("_") in DRAWS
+        self._uses_own_generator |= self.step >= 0 and name.removesuffix("like").rstrip("_") in DRAWS
 
     def _step(self, optimizer: int, step: Callable[[], object]) -> None:
         """Follow the workers' schedule. The script may have sized it by a loader whose batches were not doubled yet."""
@@ -366,7 +386,7 @@ class LibraryReference(GlobalBatchReference):
         self._host_random = _host_random()
 
     def _cause(self, finding: Finding, settings: dict[str, float]) -> str:
-        self.uses_own_generator |= self._host_random != _host_random()
+        self._uses_own_generator |= self._host_random != _host_random()
         return super()._cause(finding, settings)
 
 
@@ -384,6 +404,44 @@ class _Calls(TorchFunctionMode):
         result = func(*args, **(kwargs or {}))
         self._report(getattr(func, "__name__", ""), kwargs or {}, result)
         return result
+
+
+def _relative_error(before: Tensor, expected: Tensor, found: Tensor, ignored: Tensor | None = None) -> float:
+    """Return the L1 distance between two results, beyond rounding, as a share of the larger change from `before`.
+
+    >>> round(_relative_error(torch.zeros(2), torch.ones(2), torch.ones(2) / 2), 3)
+    0.5
+    """
+    if expected.shape != found.shape or not (expected.is_floating_point() or expected.is_complex()):
+        return float(not torch.equal(expected.cpu(), found))
+    rounding, wide = 2 * torch.finfo(expected.dtype).eps, torch.promote_types(expected.dtype, torch.float32)
+    before, expected, found = (each.detach().to("cpu", wide) for each in (before, expected, found))
+    if not torch.equal(expected.isfinite(), found.isfinite()):
+        return 1.0
+    excess = ((expected - found).abs() - rounding * expected.abs()).clamp(min=0)
+    error = (excess if ignored is None else excess[~ignored.cpu()]).nansum().item()
+    return error and error / max((each - before).abs().nansum().item() for each in (expected, found))
+
+
+def _first_difference(
+    step: int,
+    before: dict[str, Tensor],
+    expected: dict[str, Tensor],
+    found: dict[str, Tensor],
+    tolerance: float,
+    ignored: dict[str, Tensor],
+) -> Finding | None:
+    """Describe the first tensor whose error exceeds `tolerance`, if any."""
+    errors = {
+        name: _relative_error(before.get(name, tensor), tensor, found[name], ignored.get(name))
+        if name in found
+        else 1.0
+        for name, tensor in expected.items()
+    }
+    if not (names := [name for name, error in errors.items() if error > tolerance]):
+        return None
+    detail = f"at step {step}, {names[0]} is off by {100 * errors[names[0]]:.3g}% of its update"
+    return Finding("differs", f"{detail} ({len(names)} of {len(errors)} tensors differ)", "", step, names[0])
 
 
 def _magnitude(gradient: Tensor | None) -> float:

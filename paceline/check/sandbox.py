@@ -32,9 +32,6 @@ from paceline.utils.file_patches import (
     real_path,
 )
 
-SANDBOX = "sandbox"
-"""The sandboxes' folder within that of a run."""
-
 JOURNAL = "new-files"
 SYSTEM_FOLDERS = ("/dev", "/proc", "/sys")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")

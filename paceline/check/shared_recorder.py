@@ -3,80 +3,56 @@
 from __future__ import annotations
 
 import logging
-import os
 import platform
-import signal
 import sys
-import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from paceline import __version__
-from paceline.check.outside_effects import before_outside_effect
 from paceline.check.recorder import Recorder, layer_buffers, record_tensor, surround
 from paceline.check.records import MachineRecord, StepRecord, TensorRecord
 from paceline.errors import PacelineError
 from paceline.launching.program.channel import Channel
-from paceline.launching.program.check_plan import KEY, CheckPlan
-from paceline.utils.log import notice
+from paceline.launching.program.check_plan import CheckPlan
 
 if TYPE_CHECKING:
     from paceline.split.split_model import SplitModel
 
 AUDIT_LOGGER = "paceline.split.audit.gradients"
 
-POLL_S = 0.05
-CHECKPOINT_S = 10.0
-"""After the last step, the server gets this long to list a checkpoint that all machines have written."""
-
 
 class SharedRecorder(Recorder):
-    """Most processes of a command never train, so the worker's modules are imported only in `worker`."""
+    """Most processes of a command never train, so the worker's modules are imported only in `join`."""
+
+    may_end_early = False
 
     def __init__(self, channel: Channel, plan: CheckPlan) -> None:
         super().__init__(channel, plan)
         self._worker: Any = None
         self._has_own_terms = False
 
-    def worker(self) -> Any:
+    def join(self) -> Any:
         from paceline.machines.clipping import MachinesClipper
-        from paceline.run.launcher.joined_program import join_program
         from paceline.split.loop.clipping import SplitClipper
         from paceline.split.loop.immediate_clipping import ImmediateClipper
         from paceline.split.sharing.gradient_sums import GradientSum
 
-        if self._worker is None:
-            self._worker = worker = join_program()
-            worker.args.pop(KEY, None)
-            # As under `run`, a program that cannot save trains on.
-            worker._context.state.checkpointer.is_optional = True  # noqa: SLF001
-            logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
-            before_outside_effect(self._end_if_unwinding)
-            surround(worker, "prepare", self._prepare)
-            surround(worker, "backward", self._run_micro_batches)
-            surround(GradientSum, "finish", self._add_terms)
-            for clipper in (SplitClipper, ImmediateClipper, MachinesClipper):
-                surround(clipper, "by_norm", self._clip)
+        self._worker = worker = self._join_run()
+        logging.getLogger(AUDIT_LOGGER).setLevel(logging.DEBUG)
+        surround(worker, "prepare", self._prepare)
+        surround(worker, "backward", self._run_micro_batches)
+        surround(GradientSum, "finish", self._add_terms)
+        for clipper in (SplitClipper, ImmediateClipper, MachinesClipper):
+            surround(clipper, "by_norm", self._clip)
         return self._worker
 
     @property
     def _split(self) -> SplitModel:
         split: SplitModel = self._worker._stepper.split  # noqa: SLF001
         return split
-
-    def _end_if_unwinding(self, _effect: str) -> None:
-        """After Ctrl-C or a failure of the run, a `finally` block must not publish either."""
-        error = sys.exception()
-        if isinstance(error, PacelineError):
-            self._channel.report_end(error)
-            os.killpg(0, signal.SIGKILL)
-        elif isinstance(error, KeyboardInterrupt | SystemExit):
-            self.end()
 
     # The worker's calls -----------------------------------------------------------------------------------------------
 
@@ -100,22 +76,8 @@ class SharedRecorder(Recorder):
 
     # Records ----------------------------------------------------------------------------------------------------------
 
-    def _is_recorded(self, optimizer: Optimizer) -> bool:
-        return self._worker is not None and getattr(type(optimizer), "is_prepared", False)
-
     def _tensors(self, parameters: dict[str, Tensor]) -> list[TensorRecord]:
-        from paceline.split.whole.scope import using_shards
-
-        split = self._split
-        shards = {key: shard for key, each in parameters.items() for shard in split.shards_of([each])}
-        keys = {id(each): key for key, shard in shards.items() for each in (shard.parameter, shard.handle)}
-        with using_shards():
-            found = [record_tensor(key, s.name, s.value, s.gradient) for key, s in shards.items() if s.is_held]
-            for shard in (each for each in split.buffers if each.is_held):
-                for key, attribute, _ in layer_buffers(shard.module, keys):
-                    if attribute == shard.name.rpartition(".")[2]:
-                        found.append(record_tensor(key, shard.name, shard.value, None))
-        return found
+        return held_tensors(self._split, parameters)
 
     def _deliver(self, record: StepRecord) -> None:
         split = self._split
@@ -133,7 +95,8 @@ class SharedRecorder(Recorder):
             if split.mesh.is_leader:
                 record.write(self._folder)
             if is_last:
-                self._leave_together()
+                self._await_checkpoint(self._worker)
+                split.mesh.barrier("the end of the check")
             else:
                 split.mesh.barrier("the check's next step")  # Storing the record is no part of a step's time.
         except PacelineError:
@@ -142,20 +105,20 @@ class SharedRecorder(Recorder):
         if is_last:
             self.end()
 
-    def _leave_together(self) -> None:
-        """Stay in the run until it has the checkpoint. The first machine that is killed ends the run."""
-        from paceline.store.checkpoints import checkpoint_folder
 
-        mesh = self._split.mesh
-        folder = Path(self._plan.run_folder)
-        refusal = self._worker._context.state.checkpointer.refusal  # noqa: SLF001
-        if refusal:  # The server announces that only of automatic checkpoints.
-            notice(f"this run saves no checkpoints: {refusal}")
-        elif mesh.is_leader and any(self._worker.job.saves) and not self._plan.done_steps:
-            until_s = time.monotonic() + CHECKPOINT_S
-            while not checkpoint_folder.any_saved(folder) and time.monotonic() < until_s:
-                time.sleep(POLL_S)
-        mesh.barrier("the end of the check")
+def held_tensors(split: SplitModel, parameters: dict[str, Tensor]) -> list[TensorRecord]:
+    """Record those of these parameters that this rank of a split model holds, and their layers' buffers."""
+    from paceline.split.whole.scope import using_shards
+
+    shards = {key: shard for key, each in parameters.items() for shard in split.shards_of([each])}
+    keys = {id(each): key for key, shard in shards.items() for each in (shard.parameter, shard.handle)}
+    with using_shards():
+        found = [record_tensor(key, s.name, s.value, s.gradient) for key, s in shards.items() if s.is_held]
+        for shard in (each for each in split.buffers if each.is_held):
+            for key, attribute, _ in layer_buffers(shard.module, keys):
+                if attribute == shard.name.rpartition(".")[2]:
+                    found.append(record_tensor(key, shard.name, shard.value, None))
+    return found
 
 
 def describe_machine(device: torch.device) -> str:

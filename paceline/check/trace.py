@@ -1,13 +1,14 @@
-"""The files in which a worker records its steps. Steps are numbered by the model version that they produce."""
+"""All that one process needs to repeat the workers' steps, which are numbered by the version that they produce."""
 
 import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from paceline.model.serialization import state_dicts
+from paceline.model.serialization.weights_file import bare_names, load_weights
 
 
 @dataclass
@@ -30,7 +31,7 @@ class Call:
 
 @dataclass(frozen=True)
 class Trace:
-    """One worker's records in `folder`."""
+    """The records in `folder` of one worker, or of one of its fsdp ranks."""
 
     folder: Path
     rank: int = 0
@@ -48,8 +49,16 @@ class Trace:
     def calls(self, step: int) -> list[Call]:
         return [Call(**fields) for fields in self.read("calls", step) or ()]
 
-    def weights(self, step: int) -> dict[str, Tensor]:
-        return self.read("weights", step)
+    def weights(self, step: int, model: nn.Module) -> dict[str, Tensor]:
+        """Return the trained weights and the buffers after a step. A split worker saves them as a model."""
+        weights: dict[str, Tensor] | None = self.read("weights", step)
+        if weights is not None:
+            return weights
+        saved = load_weights(self.model_path(step))
+        return {name: saved[bare] for name, bare in bare_names(model).items() if bare in saved}
+
+    def model_path(self, step: int) -> Path:
+        return self.folder / f"model-{step}.safetensors"
 
     @property
     def steps(self) -> list[int]:

@@ -24,60 +24,40 @@ def check(
     /,
     *,
     steps: Annotated[int, Parameter(help="The number of updates to compare.")] = 8,
-    wait_s: Annotated[float, Parameter(help="With machines: seconds to wait for a run's next update.")] = 1800.0,
+    wait_s: Annotated[float, Parameter(help="Seconds to wait for a run's next update.")] = 1800.0,
     set_: Sets = None,
     json_: Json = False,
 ) -> int:
     """Verify that a program trains as in one process, and resumes: `paceline check --machines 2 -- python train.py`.
 
-    The command is as for `run`, and other machines join as they do there. TARGET is as for `train`, and is checked on
-    two workers unless you give --machines. A difference is shown with its step and tensor, and the exit code is 1.
+    The command is as for `run`, and gets two machines unless you give --workers, --fsdp, --tensor or --ddp. TARGET is
+    as for `train`, and gets workers unless you give --machines. After a difference, the exit code is 1.
     """
+    from paceline.check import runner
+
     job = job_from_arguments(target, set_) if target else _job_of_command(set_ or [])
-    if job.hosts:
-        fix = "check on this machine without --hosts, or add --listen and use `paceline join` on the others"
-        raise JobError(f"hosts = {','.join(job.hosts)}, but `paceline check` starts no machines over ssh", fix)
-    if target and job.machines == 1 and not job.command:
-        from paceline.check import function_runner as runner
-
-        with Console(stderr=True).status("checking"):
-            report = runner.check(job, steps)
-        print(report.to_json() if json_ else report)
-        return report.exit_code
-
-    from paceline.check.runner import check_command
-
-    report, path = check_command(_with_command(job), steps, wait_s, _showing, _print_join_command)
+    report = runner.check(job, steps, wait_s, _showing, _print_join_command)
     print(report.to_json() if json_ else report, flush=True)
-    print(f"This report is in {path}", file=sys.stderr)
+    print(f"This report is in {report.file}", file=sys.stderr)
     return report.exit_code
 
 
 def _job_of_command(sets: list[str]) -> Job:
     """Without a target, the words after `--` are a command, and the default is two machines."""
     from paceline import job as jobs
+    from paceline.config import parallel
 
     settings = jobs.with_sets({}, tuple(sets))
     if "argv" in settings and "script" not in settings:
         settings["command"] = settings.pop("argv")
-    if settings.get("ddp"):
-        what = "`paceline check` compares with one process, and a run with --ddp has the result of torchrun instead"
-        raise JobError(what, "start it with `paceline run --ddp`, and compare its output with torchrun's")
+    split = parallel.given_settings(settings.get("parallel"))
+    if settings.get("ddp") or "workers" in settings or split.keys() & {"fsdp", "tensor"}:
+        return jobs.job(**settings)
     settings.setdefault("machines", 2)
-    return jobs.job(**settings)
-
-
-def _with_command(job: Job) -> Job:
-    """Turn a train function into the command that calls it."""
-    from paceline import job as jobs
-    from paceline.launching.program import command
-    from paceline.launching.script.loading import parse, verify
-
-    if not job.script:
-        return job
-    verify(parse(job.script))
-    caller = [] if command.TRAIN_FUNCTION.fullmatch(job.script) else ["-m", command.CALL_TRAIN_FUNCTION]
-    return jobs.job(job, script="", argv=[], command=[*caller, job.script, *job.argv])
+    job = jobs.job(**settings)
+    if job.machines == 1:
+        raise JobError("machines = 1 leaves nothing to compare", "give 2 or more machines, or --workers 2")
+    return job
 
 
 class _Progress:

@@ -111,11 +111,12 @@ def join(
         from paceline.cli import background
 
         return background.join(words, own)
+    from paceline.check.joining import join_check
     from paceline.launching.machine_options import MachineOptions
     from paceline.run.api.run import join_if_command
 
     options = MachineOptions.parse(memory, stage_folder, devices)
-    if join_if_command(words, rank, split, options, mirror):
+    if join_if_command(words, rank, split, options, mirror, join_check):
         return 0
     from paceline.run.api import join as joining
 

@@ -161,7 +161,7 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
         "split models": ("a site is one process", "train fewer parameters, as with LoRA"),
         "paceline check": ("a check starts an ordinary run", "try the federation with `paceline federate simulate`"),
     },
-    "paceline check": {"split models": ("it compares whole models", "check the script with --parallel none")},
+    "paceline check": {},
     "debug = True": _RANKS_ARE_PROCESSES,
     "launch_threads": _RANKS_ARE_PROCESSES,
     "simulation": {
@@ -293,6 +293,7 @@ LIMITS = {
     ("Keras", "elastic joining"): "Each worker needs its own data, because `shard` raises an error.",
     ("elastic joining", "paceline check"): _CHECKED_WITHOUT,
     ("local steps", "paceline check"): _CHECKED_WITHOUT,
+    ("split models", "paceline check"): "It uses at most two fsdp ranks, and the model must fit in one process.",
     ("auto", "paceline check"): _CHECKED_WITHOUT,
     ("machines", "local steps"): "They save traffic only between workers, and not between one worker's machines.",
     ("machines", "elastic joining"): "Each worker joins as a whole pipeline of a fixed number of machines.",
@@ -316,7 +317,6 @@ def conflicts(names: Iterable[str]) -> Iterator[Exclusion]:
         raise KeyError(f"unknown features: {sorted(unknown)}")
     if "machines" in used:
         used.add("split models")
-        used.discard("paceline check")  # Machines have a check of their own, which takes a split model.
     for first, row in EXCLUSIONS.items():
         if first in used:
             yield from (Exclusion(first, second, *cell) for second, cell in row.items() if second in used)

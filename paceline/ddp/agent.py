@@ -21,6 +21,7 @@ from paceline.launching.cluster.invitation import Invitation
 from paceline.launching.processes.interpreter import THREADS, hash_seed_variables
 from paceline.launching.program import command
 from paceline.launching.program.channel import Assignment, Channel, RankPlace
+from paceline.launching.program.check_plan import CheckPlan
 from paceline.launching.program.copies import Copy, prepared_environment
 from paceline.launching.project.rules import printable
 from paceline.launching.socket_folder import socket_folder
@@ -48,6 +49,7 @@ class Agent:
     Attributes:
         state: What the hub is told.
         is_admitted: Whether the hub has given this node a place.
+        check: Set it before `run` if the run is part of `paceline check`.
     """
 
     def __init__(self, job: Job, rank_command: RankCommand, ranks: int, is_first: bool, host_number: int = 0) -> None:
@@ -61,6 +63,7 @@ class Agent:
             hash_seed=int(hash_seed_variables()["PYTHONHASHSEED"]),
         )
         self.is_admitted = False
+        self.check: CheckPlan | None = None
         self._job = job
         self._command = rank_command
         self._is_first = is_first
@@ -180,7 +183,9 @@ class Agent:
         for local_rank in range(self.state.ranks):
             rank = order.first_rank + local_rank
             place = RankPlace(rank, order.attempt, m.OfferedDevice(self.state.node, local_rank, self.state.ranks))
-            assignment = Assignment(str(invited), jobs.to_table(self._job), self._is_first, local_rank, place=place)
+            assignment = Assignment(
+                str(invited), jobs.to_table(self._job), self._is_first, local_rank, check=self.check, place=place
+            )
             channel = Channel.create(folder / secrets.token_hex(4), assignment)
             environment = self._environment(local_rank, hub_host)
             try:

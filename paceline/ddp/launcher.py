@@ -23,6 +23,7 @@ from paceline.launching.cluster.invitation import Invitation
 from paceline.launching.emulated_hosts import Hosts
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.program import command
+from paceline.launching.program.check_plan import CheckPlan
 from paceline.launching.project import offer
 from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
 from paceline.protocol.ddp.placement import Placement
@@ -40,11 +41,20 @@ OWN_CHECKPOINTS = (
 class DdpLauncher(BaseLauncher):
     """Opens a run with `ddp`, serves it, and runs this machine's ranks.
 
+    Args:
+        check: What the ranks do for `paceline check`, if the run is part of that.
+
     Raises:
         JobError, ScriptError: The run cannot start. No process has been started.
     """
 
-    def __init__(self, job: Job, machine: MachineOptions, on_ready: Callable[[DdpLauncher], object]) -> None:
+    def __init__(
+        self,
+        job: Job,
+        machine: MachineOptions,
+        on_ready: Callable[[DdpLauncher], object],
+        check: CheckPlan | None = None,
+    ) -> None:
         super().__init__(job, on_ready, Console(stderr=True))
         _refuse_machine_options(machine)
         workers = job.workers if job.names_workers else None
@@ -69,6 +79,7 @@ class DdpLauncher(BaseLauncher):
         self._placement = Placement(self.job.workers, len(job.hosts), host_ranks)
         self._remote = RemoteHosts(self.job)
         self._agent = Agent(self.job, rank_command, arrangement.local_ranks, is_first=True)
+        self._agent.check = check
 
     def run(self) -> None:
         """Return once all ranks have finished, or raise the run's error."""

@@ -17,8 +17,8 @@ LOCAL_LOGGERS = ("CSVLogger", "TensorBoardLogger")
 
 def _end_of_training() -> Callable[..., None] | None:
     """Return what a library calls after its last step. Only the first run does not know which step that is."""
-    recorder: Any = program_side.recorder
-    if not hasattr(recorder, "is_end_announced"):
+    recorder = program_side.recorder
+    if recorder is None or not recorder.may_end_early:
         return None
     recorder.is_end_announced = True
     return lambda *_, **__: recorder.end() if recorder.step else None

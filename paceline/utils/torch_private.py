@@ -306,10 +306,6 @@ def load_state_dict_post_hooks(module: Any) -> Any:
     return module._load_state_dict_post_hooks
 
 
-def step_post_hooks(optimizer: Any) -> Any:
-    return optimizer._optimizer_step_post_hooks
-
-
 global_backward_hooks = _find("torch.nn.modules.module:_global_backward_hooks")
 global_forward_hooks = _find("torch.nn.modules.module:_global_forward_hooks")
 global_forward_hooks_with_kwargs = _find("torch.nn.modules.module:_global_forward_hooks_with_kwargs")

@@ -8,15 +8,24 @@ import pytest
 import torch
 
 from paceline import cli
-from paceline.check.batches import concatenate
-from paceline.check.function_runner import check
-from paceline.check.report import NotComparable, Report
-from paceline.errors import JobError
+from paceline.check.batches import NotComparable, concatenate
+from paceline.check.report import Report
+from paceline.check.runner import check
 from paceline.job import job
+from tests.support.warm_programs import use_warm_programs
+
+pytestmark = pytest.mark.timeout(600)
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = f"{ROOT}/tests/scripts/checked.py:train"
 AGREEMENT = dict.fromkeys(["one process", "global batch", "resume"], "agrees")
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    if "split" not in request.fixturenames:  # A leader starts its further ranks with its own command line.
+        use_warm_programs(monkeypatch.setattr)
 
 
 def checked(*traits: str, **settings: Any) -> Report:
@@ -46,8 +55,7 @@ def test_a_planted_fault_is_located(traits: list[str], comparison: str, step: in
     assert cause in finding.cause
 
 
-def test_a_correct_script_agrees_and_keeps_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
+def test_a_correct_script_agrees_and_keeps_its_files(tmp_path: Path) -> None:
     files = dict.fromkeys(["model.pt", "model.safetensors", "notes.txt", "log.csv", "old.json"], b"trained")
     for name, content in files.items():
         Path(name).write_bytes(content)
@@ -55,15 +63,31 @@ def test_a_correct_script_agrees_and_keeps_its_files(tmp_path: Path, monkeypatch
     assert statuses(report) == AGREEMENT, str(report)
     assert report.findings["one process"].detail == report.findings["global batch"].detail == "8 steps"
     assert "batch norm" in report.notes[0]
-    assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == files
+    assert {path.name: path.read_bytes() for path in tmp_path.iterdir() if path.name != "runs"} == files
 
 
 def test_recomputation_is_compared_and_precision_is_left_out() -> None:
     report = checked("batch norm", recompute=True, precision="fp16")
     assert statuses(report) == AGREEMENT, str(report)
     assert "not used: precision = " in report.notes[0]
-    with pytest.raises(JobError, match="split model"):
-        checked(parallel={"pipeline": 2})
+
+
+@pytest.mark.parametrize(
+    ("split", "trait", "status"),
+    [("pipeline", "adam", "agrees"), ("fsdp", "clip", "agrees"), ("fsdp", "sum", "differs")],
+)
+def test_a_split_model_is_compared_with_one_process(split: str, trait: str, status: str) -> None:
+    report = checked("blocks", trait, workers=1, parallel={split: 2})
+    assert statuses(report) == {"global batch": status, "resume": "agrees"}, str(report)
+
+
+@pytest.mark.parametrize("last_line", ["def train(worker): pass", "train = None"])
+def test_the_first_lines_of_a_script_delete_nothing(last_line: str) -> None:
+    Path("out").mkdir()
+    Path("out/model.pt").write_text("trained")
+    Path("train.py").write_text(f"import shutil\nshutil.rmtree('out')\n{last_line}")
+    assert cli.run(["check", "train.py:train"]) == 2
+    assert Path("out/model.pt").read_text() == "trained"
 
 
 def test_random_numbers_in_the_step_are_no_fault() -> None:

@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from paceline.check.command_report import CommandReport
 from paceline.check.comparison import Comparison
 from paceline.check.recorder import record_tensor
 from paceline.check.records import MachineRecord, StepRecord
-from paceline.check.report import Finding
+from paceline.check.report import Finding, Report
 from paceline.check.runner import _Check
 from paceline.cli.entry_point import run as run_cli
 from tests.scripts import checked_command
@@ -51,7 +50,7 @@ def check(folder, capfd):
 
 @pytest.fixture
 def without_resume(monkeypatch):
-    monkeypatch.setattr(_Check, "_resume", lambda *_: Finding("not checked", "to save time"))
+    monkeypatch.setattr(_Check, "_resume", lambda *_, **__: Finding("not checked", "to save time"))
 
 
 def statuses(report):
@@ -162,6 +161,42 @@ def test_a_way_that_shares_nothing_is_no_agreement(check):
     assert "nothing could be shared" in report["findings"]["sharing"]["detail"]
 
 
+def test_a_command_is_checked_on_workers(check, folder):
+    report = check("--steps 3 --workers 2 -- python train.py", code=1)
+    assert statuses(report) == {"one process": "agrees", "global batch": "differs", "resume": "agrees"}
+    assert "worker.weight" in report["findings"]["global batch"]["cause"]  # The loss is a mean over tokens.
+    assert not (folder / "published").exists()
+
+
+DDP_PROGRAM = """
+import os, subprocess, torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 3))
+optimizer = torch.optim.Adam(model.parameters())
+factor = int(os.environ["FACTOR"]) if os.environ["TORCHELASTIC_USE_AGENT_STORE"] == "False" else 1
+try:
+    for step in range(9):
+        (model(torch.randn(5, 4)).square().mean() * factor ** min(step, 1)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+finally:
+    subprocess.run(["touch", "published"])
+"""
+
+
+@pytest.mark.parametrize(("factor", "status", "step"), [(1, "agrees", None), (2, "differs", 2)])
+def test_ddp_is_compared_with_torchrun(tmp_path, monkeypatch, capfd, factor, status, step):
+    (tmp_path / "train.py").write_text(DDP_PROGRAM)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FACTOR", str(factor))
+    code = run_cli(["check", "--json", "--steps", "3", "--ddp", "--", "python", "train.py"])
+    output = capfd.readouterr()
+    assert code == factor - 1, output
+    finding = json.loads(output.out)["findings"]["gradients"]
+    assert (finding["status"], finding["step"]) == (status, step)
+    assert not (tmp_path / "published").exists()
+
+
 def test_another_machine_joins_once(folder):
     (other := folder / "other").mkdir()
     shutil.copy(folder / "train.py", other)
@@ -181,7 +216,7 @@ def test_another_machine_joins_once(folder):
         ("import time; time.sleep(500)", "--wait-s 0.5", "no update within 0.5 s"),
         ("", "--steps 1", "give 2 or more"),
         ("", "--wait-s 0", "positive"),
-        ("", "--workers 2", "no --workers"),
+        ("", "--ddp --listen 127.0.0.1:0", "all ranks on this host"),
         ("", "--machines 1", "2 or more machines"),
     ],
 )
@@ -235,7 +270,7 @@ def test_a_report_has_no_secrets(monkeypatch):
         "--lr",
         "1",
     ]
-    report = CommandReport(command=" ".join(words), warnings=["from-the-environment, first and hf_abcdefghijkl"])
+    report = Report(command=" ".join(words), warnings=["from-the-environment, first and hf_abcdefghijkl"])
     cleaned = report.without_secrets(words)
     assert cleaned.command == "train.py --hub_token *** db.password=*** https://***@host/a?*** --lr 1"
     assert cleaned.warnings == ["***, *** and ***"]

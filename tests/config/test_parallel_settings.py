@@ -81,9 +81,8 @@ def test_commands_without_support(capsys):
         paceline.launch(lambda worker: None, job, debug=True)
     with pytest.raises(JobError, match="simulation does not support"):
         simulate(job, 8, 1)
-    for command, message in ((["check"], "check does not support"), (["compare", "--baseline"], "has fsdp = 2")):
-        assert cli.run([*command, "a.py:train", "--fsdp", "2"]) == 2
-        assert message in capsys.readouterr().err
+    assert cli.run(["compare", "--baseline", "a.py:train", "--fsdp", "2"]) == 2
+    assert "has fsdp = 2" in capsys.readouterr().err
 
 
 def test_a_launchers_processes_form_whole_workers():

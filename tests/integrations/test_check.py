@@ -5,10 +5,20 @@ from typing import Any
 
 import pytest
 
-from paceline.check.function_runner import check
+from paceline.check.runner import check
 from paceline.job import job
+from tests.support.warm_programs import use_warm_programs
+
+pytestmark = pytest.mark.timeout(900)
 
 SCRIPT = f"{Path(__file__).with_name('scripts.py')}:train"
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    use_warm_programs(monkeypatch.setattr)
 
 
 @pytest.mark.parametrize(

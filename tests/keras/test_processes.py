@@ -4,7 +4,7 @@ import numpy as np
 
 import paceline
 from examples import keras_digits
-from paceline.check.function_runner import check
+from paceline.check.runner import check
 from paceline.integrations.keras import load_weights
 from tests.keras.models import X, Y, build, train_killed, train_mixed
 
@@ -34,7 +34,7 @@ def test_the_example_learns_with_keras_imported_before_the_fork(tmp_path):
     assert model.evaluate(*keras_digits.load()[1], verbose=0)[1] > 0.8
 
 
-def test_check_verifies_the_resume_and_finds_no_fault():
-    report = check(paceline.Job(script="tests.keras.models:train_in_order"))
+def test_check_verifies_the_resume_and_finds_no_fault(tmp_path):
+    report = check(paceline.Job(script="tests.keras.models:train_in_order", runs=str(tmp_path)))
     statuses = {name: finding.status for name, finding in report.findings.items()}
     assert statuses == {"one process": "not checked", "global batch": "not checked", "resume": "agrees"}

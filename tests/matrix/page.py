@@ -20,8 +20,8 @@ def page(table):
         f"{len(everything):,} cases, {everything.count('equal') / len(everything):.0%} are equal, and this page lists "
         "the others. The model is small, and runs on CPUs and, for a sample, on imitated GPUs. It has neither dropout "
         "nor batch norm, whose "
-        "[differences are expected](checks.md#expected-differences). To try your own script, use "
-        "[`paceline check`](checks.md#paceline-check)."
+        "[differences are expected](paceline-check.md#expected-differences). To try your own script, use "
+        "[`paceline check`](paceline-check.md)."
     )
     kinds = ("equal", "refused", "warned")
     rows = [(f"`{name}`", SETTINGS[name].description, *map(own.count, kinds)) for name, own in outcomes.items()]

@@ -39,12 +39,16 @@ def train(worker: Any) -> None:
     labels = torch.randint(3, (50,)).masked_fill(torch.arange(50) % 3 < ("padding" in traits), -100)
     data = list(map(Example, torch.randn(50, 4), labels))
     middle = [nn.BatchNorm1d(8), nn.Dropout(0.3)] if "batch norm" in traits else []
+    if "blocks" in traits:
+        middle = [nn.Sequential(*(nn.Sequential(nn.Linear(8, 8), nn.Tanh()) for _ in range(2)))]
     model = nn.Sequential(nn.Linear(4, 8), *middle, nn.Tanh(), nn.Linear(8, 3))
     kind = Decaying if "rebuilt" in traits else torch.optim.AdamW if "adam" in traits else torch.optim.SGD
     optimizer = kind(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     loader = DataLoader(data, batch_size=7)
     model, optimizer, loader, scheduler = worker.prepare(model, optimizer, loader, scheduler)
+    if "saves" in traits:  # After a step, the check would end the script before it starts a process.
+        subprocess.run(["rm", "-f", "old.json"], check=True, timeout=60)
     scales = ContextVar("scales")  # No checkpoint looks into it.
     scales.set(1 / count for count in itertools.count(1))
     for epoch in range(5):
@@ -71,6 +75,5 @@ def train(worker: Any) -> None:
             Path("notes.txt").unlink(missing_ok=True)
             with open("log.csv", "a") as log:
                 print("epoch", file=log)
-            subprocess.run(["rm", "-f", "old.json"], check=True, timeout=60)
         if "raises" in traits:
             raise ValueError("no validation set")

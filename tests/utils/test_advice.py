@@ -16,7 +16,7 @@ CALL = re.compile(r"(?<![\w.])worker\.[a-z_]")
 
 OTHER_COMMANDS = (
     *("federated/", "cli/federate.py", "plan/", "integrations/keras/", "integrations/spark/", "launching/script/"),
-    *("check/reference.py", "check/function_runner.py", "monitor/report/comparison_verdict.py"),
+    *("check/reference.py", "check/runner.py", "monitor/report/comparison_verdict.py"),
 )
 WORKER_METHODS = ("train/worker.py", "split/loop/worker.py", "train/micro_batches.py")
 PLAIN_LOOPS = (

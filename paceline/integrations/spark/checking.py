@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 import os
+import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,8 @@ from paceline.integrations.spark.driver import serialize, tensor_rows
 if TYPE_CHECKING:
     from paceline.check.report import Report
     from paceline.job import Job
+
+SAMPLE = "sample"
 
 
 def check(
@@ -44,14 +46,14 @@ def check(
 
     Raises:
         DataError: The DataFrame has fewer than two rows, or cannot be trained on.
-        JobError: `rows` or `steps` is below 2, or the job splits the model.
+        JobError: `rows` or `steps` is below 2.
     """
     if type(rows) is not int or rows < 2:
         raise JobError(f"rows = {rows!r}", "give 2 or more, so that each worker has a row")
     selected = tensor_rows(dataframe)
 
     from paceline import job as jobs
-    from paceline.check import function_runner as runner
+    from paceline.check import runner
     from paceline.integrations.spark.task import spill
 
     sample = selected.limit(rows).toArrow()
@@ -62,13 +64,17 @@ def check(
         for rank, half in enumerate([sample[: (len(sample) + 1) // 2], sample[(len(sample) + 1) // 2 :]]):
             with (path := Path(folder, str(rank))).open("wb") as file:
                 partitions.append((str(path), spill(iter(half.to_batches()), file)))
-        function = functools.partial(_train_on_sample, serialize(train), partitions)
-        return runner.check(jobs.job(job or jobs.Job(), **settings), steps, function)
+        Path(folder, SAMPLE).write_bytes(cloudpickle.dumps((sys.path, serialize(train), partitions)))
+        job = jobs.job(job or jobs.Job(), **settings)
+        return runner.check(jobs.job(job, script=f"{__name__}:train_on_sample", argv=[folder]), steps)
 
 
-def _train_on_sample(function: bytes, partitions: Sequence[tuple[str, dict[str, Any]]], worker: Any) -> None:
+def train_on_sample(worker: Any) -> None:
+    """The train function that the check runs. Its one argument is the private folder of the sample."""
     from paceline.integrations.spark.partition import Partition
 
+    search_path, function, partitions = cloudpickle.loads(Path(sys.argv[1], SAMPLE).read_bytes())
+    sys.path += search_path  # The function may refer to modules that only the driver has found.
     path, spilled = partitions[worker.rank]
     partition = Partition(os.open(path, os.O_RDONLY), spilled["rows"], spilled["shapes"], worker.job.seed + worker.rank)
     cloudpickle.loads(function)(worker, partition)

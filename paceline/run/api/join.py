@@ -7,14 +7,17 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+# Under `paceline run`, this import calls modules of paceline, so it must not begin while one of those is half imported.
+import torch  # noqa: F401
+
 from paceline import job as jobs
-from paceline.check import program_side
 from paceline.client.interrupts import Interrupts
 from paceline.errors import Interrupted, JobError, ScriptError, ServerLost, Suspended, WayTooLarge, WrongWay
 from paceline.launching.cluster import invitation, launcher_environment
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.processes.interpreter import LAUNCHED
 from paceline.launching.processes.spec import ProcessSpec
+from paceline.launching.program import check_plan
 from paceline.launching.program.channel import Channel
 from paceline.launching.script.loading import load, parse, stop_loading, verify
 from paceline.run.launcher.joined_program import join_program
@@ -125,11 +128,7 @@ def run(
 
 def _join_command() -> Joined:
     """Return the worker of a process that `paceline run` or `paceline check` has started."""
-    channel = Channel.of_this_process()
-    if channel is None or channel.assignment.check is None:
-        return join_program()
-    assert program_side.recorder is not None
-    worker: Joined = program_side.recorder.worker()
+    worker: Joined = (check_plan.join or join_program)()
     return worker
 
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from paceline import job as jobs
-from paceline.check.joining import join_check
 from paceline.client.join_handshake import find_leader
 from paceline.errors import JobError, PacelineError
 from paceline.job import Job
@@ -119,9 +118,17 @@ def _with_seed(job: Job, continued: Path | None) -> Job:
 
 
 def join_if_command(
-    words: Sequence[str], rank: int, split: Mapping[str, Any], machine: MachineOptions, mirror: str
+    words: Sequence[str],
+    rank: int,
+    split: Mapping[str, Any],
+    machine: MachineOptions,
+    mirror: str,
+    join_check: Callable[[Assignment, Callable[[Assignment], None]], None],
 ) -> bool:
     """Run `paceline join [WHERE] [COMMAND...]` to its end if the run has a command, and otherwise return False.
+
+    Args:
+        join_check: Takes over if the run is part of `paceline check`.
 
     Raises:
         PacelineError: The run is unreachable, or the program could not start, has failed or was stopped.

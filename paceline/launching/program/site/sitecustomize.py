@@ -132,16 +132,18 @@ def _import_paceline(name: str) -> Any:
         sys.exit(f"error: {sys.executable} cannot import paceline: {error}\n  fix: install it in that environment")
 
 
-def _start_rank() -> None:
+def _start_rank(folder: str) -> None:
     """With `--ddp`, the program gets paceline's process group, and no seed or integration."""
     watcher = ImportWatcher()
     sys.meta_path.insert(0, watcher)
     watcher.after_import("torch", lambda _: _import_paceline("paceline.ddp.rank").prepare_rank())
+    if os.path.exists(os.path.join(folder, CHECK)):
+        _start_check(watcher)
 
 
 def _start(folder: str) -> None:
     if os.path.exists(os.path.join(folder, RANK)):
-        _start_rank()
+        _start_rank(folder)
         return
     seed = int(os.environ[SEED].lstrip("="))
     if not os.environ[SEED].startswith("="):  # That marks a repetition of the training process.
