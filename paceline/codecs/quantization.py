@@ -43,6 +43,8 @@ def unpack_bits(packed: Tensor, bits: int, is_big_endian: bool = False) -> Tenso
 
 
 def _shifts(bits: int, is_big_endian: bool, device: torch.device) -> Tensor:
+    if 8 % bits:
+        raise ValueError(f"codes of {bits} bits do not fill a byte; pack 1, 2, 4 or 8 bits")
     shifts = torch.arange(0, 8, bits, dtype=torch.uint8, device=device)
     return shifts.flip(0) if is_big_endian else shifts
 
@@ -70,9 +72,13 @@ class Blockwise(Codec):
 
 
 class Quantized(Blockwise):
-    """Symmetric absmax quantization to integers from `-levels` to `levels`."""
+    """Symmetric absmax quantization to integers from `-levels` to `levels`, in 4, 8 or 16 bits."""
 
     levels: ClassVar[int]
+
+    def __init_subclass__(cls) -> None:
+        if cls.bits not in (4, 8, 16):  # The kernels in C would write past the end of the payload.
+            raise TypeError(f"Quantized has no format for {cls.bits} bits; subclass Blockwise, and pack them yourself")
 
     def encode(
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any

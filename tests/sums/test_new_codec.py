@@ -6,6 +6,7 @@ import pytest
 import torch
 
 import paceline
+from paceline.codecs.quantization import Quantized, pack_bits
 from tests.support.terminals import execute
 
 CODEC = '''
@@ -98,3 +99,10 @@ def test_a_new_codec_is_one_file(tmp_path: Path, mode: str) -> None:
     assert torch.equal(found, (4 * found).round() / 4), "the codec has rounded every term"
     # With error feedback, all steps together have the rounding error of one.
     assert 0 < (found - STEPS * torch.linspace(1, 3, 64)).abs().max() < 0.51
+
+
+def test_a_width_that_the_kernels_lack_is_refused():
+    with pytest.raises(TypeError, match="no format for 3 bits"):
+        type("Int3", (Quantized,), {"bits": 3})
+    with pytest.raises(ValueError, match="3 bits do not fill a byte"):
+        pack_bits(torch.zeros(8, dtype=torch.uint8), 3)
