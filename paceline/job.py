@@ -457,7 +457,7 @@ def canonical_keys(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 @functools.cache
 def _canonical_key(key: str) -> str:
-    return canonical(key, [*values.field_types(Job), "preset"], {"on_loss": "on_failure"})
+    return canonical(key, [*values.field_types(Job), "preset"])
 
 
 def is_parallel_key(key: str) -> bool:
@@ -485,7 +485,8 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         changes["parallel"] = earlier | parallelism.given_settings(split)
     for key in changes:
         if key not in names:
-            raise JobError(f"unknown setting {key!r}", nearest(key, [*names, *values.field_types(Parallel)]))
+            meant = migration.RENAMED_KEYS.get(key, key)
+            raise JobError(f"unknown setting {key!r}", nearest(meant, [*names, *values.field_types(Parallel)]))
     if "machines" in changes:  # A fixed number replaces a range.
         changes.setdefault("fewest_machines", 0)
     base = base or Job()

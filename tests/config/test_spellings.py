@@ -10,7 +10,7 @@ from paceline.cli.training import job_from_arguments
 from paceline.config.local_sgd import Outer
 from paceline.config.presets import PRESETS
 from paceline.errors import JobError
-from paceline.job import job, to_table, to_toml, with_sets
+from paceline.job import job, to_table, with_sets
 from paceline.utils.user_input import MAX_FILE_BYTES
 
 SAME = [
@@ -71,12 +71,9 @@ def test_a_minus_sign_is_not_a_hyphen():
         job(replicas="-1")
 
 
-def test_a_job_stores_on_failure_and_takes_its_stored_name():
-    job_file = to_toml(job(on_loss="continue"))
-    assert 'on_failure = "continue"' in job_file
-    assert "on_loss" not in job_file
-    with pytest.raises(JobError, match="give it once"):
-        job(on_loss="stop", on_failure="restart")
+def test_a_renamed_key_is_an_error_that_names_the_new_one():
+    with pytest.raises(JobError, match="did you mean 'on_failure'"):
+        job(on_loss="continue")
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
