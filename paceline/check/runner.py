@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import math
+import socket
 import statistics
 import sys
 import time
@@ -351,6 +352,7 @@ class _DdpCheck(_Check):
         ).workers
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
         variables = [f"{name}={value}" for name, value in rank.environment.items() if not name.startswith("MASTER_")]
+        variables.append(f"GLOO_SOCKET_IFNAME={socket.if_indextoname(1)}")  # All ranks are here, so loopback suffices.
         words = [*torchrun, f"--nproc-per-node={ranks}", "--no-python", "env", *variables, *command.resolve(rank.words)]
         plain, compared = self._run_plainly(jobs.job(job, command=words), steps)
         shared = self._start(f"{ranks} ranks", job, "shared", len(plain))

@@ -49,6 +49,16 @@ def test_an_unseeded_trainer_with_dropout_and_bf16_agrees_and_saves_nothing(tmp_
     assert earlier.read_text() == "trained"
 
 
+def test_a_program_without_paceline_is_checked_on_workers(tmp_path):
+    (tmp_path / "train.py").write_text(PUBLISHING_TRAINER.replace("bf16=True, ", "").replace("(16, 12)", "(32, 12)"))
+    output = execute(tmp_path, "paceline check --workers 2 -- python train.py", HF_HUB_OFFLINE="1")
+    assert re.findall(r"^(\w[\w ]*?) +agrees", output, re.MULTILINE) == ["one process", "global batch", "resume"], (
+        output
+    )
+    assert "ends its training after step 4" in output
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["runs", "train.py"]
+
+
 @pytest.mark.parametrize("command", ["accelerate launch with_accelerate.py", "python with_lightning.py"])
 def test_a_library_agrees_across_an_epoch(tmp_path, command):
     write_project(tmp_path)
