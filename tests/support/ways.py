@@ -11,6 +11,7 @@ from paceline.machines.choice import measurement, timed_pass
 from paceline.machines.choice.ways import Way
 from paceline.machines.model import MachinesModel
 from paceline.split.mesh import RankMesh
+from paceline.split.split_model import SplitModel
 from tests.machines import tour
 from tests.support.ranks import run_ranks
 
@@ -32,12 +33,16 @@ def _leave() -> None:
     raise _LeftOut
 
 
-def run_way[T](
-    way: str, function: Callable[[Callable[[nn.Module], MachinesModel]], T], timeout_s: float = 600
-) -> list[T]:
+def run_way[T](way: str, function: Callable[[Callable[[nn.Module], SplitModel]], T], timeout_s: float = 600) -> list[T]:
     """Call `function` on both ranks, with a function that splits a model. An idle machine returns None."""
 
     job = Job(parallel=ON_ONE_HOST[way]) if way in ON_ONE_HOST else Job(machines=2, parallel=GIVEN.get(way, {}))
+
+    def split(model: nn.Module, mesh: RankMesh) -> SplitModel:
+        optimizers = [torch.optim.SGD(model.parameters())]
+        if way in ON_ONE_HOST:
+            return SplitModel(model, optimizers, mesh, job, weight=lambda: 1.0)
+        return MachinesModel(model, optimizers, mesh, job)
 
     def rank(mesh: RankMesh) -> T | None:
         measurement.MAX_REPEATS, measurement.measure_links = 1, tour.equal_links(0.0, 1e9)
@@ -47,6 +52,6 @@ def run_way[T](
         if way in CHOSEN:
             tour.follow([CHOSEN[way]], reviews=False)
         with contextlib.suppress(_LeftOut):
-            return function(lambda model: MachinesModel(model, [torch.optim.SGD(model.parameters())], mesh, job))
+            return function(lambda model: split(model, mesh))
 
     return run_ranks(ON_ONE_HOST.get(way, {"pipeline": 2}), rank, timeout_s, links=way not in ON_ONE_HOST)
