@@ -29,7 +29,7 @@ WITHOUT_WORKER = {
     " worker.backward(), or smaller batches and `accumulate`": " or smaller batches with gradient accumulation",
     ", or call worker.backward(loss_fn, batch)": "",
     "call worker.backward(loss_fn, batch), or use": "use",
-    "; call worker.backward() to divide a share": "; leave it out",
+    "call worker.backward() to divide a share, or leave": "leave",
     ", and pass any frozen model to worker.prepare_frozen()": "",
     "seed all generators with worker.seed, and select data by worker.data_rank, not worker.process_rank": (
         "give every random generator a fixed seed, and every machine the same data"

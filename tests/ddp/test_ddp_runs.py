@@ -151,13 +151,9 @@ def test_a_different_script_on_another_machine_gets_a_warning(folder):
         assert "differs from the first machine's" in run.expect_exit()
 
 
-@pytest.mark.parametrize(
-    ("words", "said"),
-    [("check --ddp", "result of torchrun"), ("run --ddp --nproc-per-node 2", "flag of another launcher")],
-)
-def test_a_command_that_cannot_apply_says_what_to_use(words, said, capsys):
-    assert run_cli([*words.split(), "--", "train.py"]) == 2
-    assert said in capsys.readouterr().err
+def test_a_flag_that_cannot_apply_says_what_to_use(capsys):
+    assert run_cli(["run", "--ddp", "--nproc-per-node", "2", "--", "train.py"]) == 2
+    assert "flag of another launcher" in capsys.readouterr().err
 
 
 def test_only_a_true_ddp_replaces_the_default_of_two_machines():

@@ -19,7 +19,7 @@ UNCHECKED = {
     *("_C", "_dynamo"),  # Importing the compiler takes a second. `table.py` requires its patch's target.
     *("_mkl_linear", "_mkl_reorder_linear_weight", "_lazy_call"),  # Only some builds have them.
     # Only instances have these.
-    *("_comm_hooks", "_local_tensor", "_opt_called", "_optimizer_step_post_hooks", "_tensor_name"),
+    *("_comm_hooks", "_local_tensor", "_opt_called", "_tensor_name"),
 }
 
 
