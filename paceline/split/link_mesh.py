@@ -110,7 +110,7 @@ class PeerLinks(Protocol):
 
 
 class Lender(Protocol):
-    """Reads and writes the whole tensor of a weight that other machines hold. See `solo/lending.py`."""
+    """Reads and writes the whole tensor of a weight that other machines hold. See `machines/solo/lending.py`."""
 
     def read(self, shard: Any) -> Tensor: ...
     def write(self, shard: Any, whole: Tensor) -> None: ...

@@ -121,11 +121,12 @@ def test_the_device_may_be_the_default(tmp_path: Path, settings: dict[str, Any])
 def test_code_that_runs_in_a_worker_names_the_device_of_each_new_tensor() -> None:
     """Otherwise `torch.set_default_device` would put host buffers on a GPU."""
     factories = {"empty", "zeros", "ones", "full", "tensor", "arange", "rand", "randn", "randint", "randperm", "eye"}
-    packages = ("codecs", "exchange", "federated", "model", "parallel", "runtime", "split_worker", "train")
+    root = Path(paceline.__file__).parent
+    packages = {path.name for path in root.iterdir() if path.is_dir()} - {"integrations", "plan"}
     without_device = [
         f"{path}:{call.lineno}"
         for package in packages
-        for path in (Path(paceline.__file__).parent / package).rglob("*.py")
+        for path in (root / package).rglob("*.py")
         for call in ast.walk(ast.parse(path.read_text()))
         if isinstance(call, ast.Call) and isinstance(call.func, ast.Attribute) and call.func.attr in factories
         if ast.unparse(call.func.value) == "torch" and not any(each.arg in ("device", None) for each in call.keywords)

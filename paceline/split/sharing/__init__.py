@@ -1,10 +1,10 @@
-"""What the ways of sharing a model's work have in common. `pipeline/`, `divided/` and `turns/` build on it.
+"""What the ways of sharing a model's work have in common. A pipeline and the machines' other ways build on it.
 
 Read the modules in this order:
 
-1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's `calls.py`, and
-   `micro_batches.py` describes their batches. `checkpoints.py` recognizes recomputations, and `own_inputs.py` the calls
-   whose inputs differ by rank. `resumable.py` keeps a call inside `torch.compile`.
+1. `shared_model.py` has the interface of a way. `interception.py` brings it the script's `calls.py`.
+   `checkpoints.py` recognizes recomputations, and `own_inputs.py` the calls whose inputs differ by rank.
+   `resumable.py` keeps a call inside `torch.compile`.
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`. `moves.py` and
    `stage_attributes.py` change that.
 3. `gradients.py` lets `backward()` leave work for later, where `delays.py` allows it.

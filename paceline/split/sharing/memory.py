@@ -2,7 +2,7 @@
 
 The estimate counts weights, gradients, optimizer state and the activations that autograd keeps. It leaves out
 temporary tensors, so it is a lower bound, and placement leaves a margin where it can. Machines that choose their way
-measure the rest, in `automatic/allocations.py`.
+measure the rest, in `machines/choice/allocations.py`.
 """
 
 import copy

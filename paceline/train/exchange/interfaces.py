@@ -243,7 +243,7 @@ class Checkpointing(Protocol):
 
 
 class Exchange(Stepping, Lifecycle, ModelState, Checkpointing):
-    """The worker's side of a backend. Subclass it and implement the abstract methods; see `shared/worker.py`."""
+    """The worker's side of a backend. Subclass it, as the short `workers/shared/worker.py` does."""
 
     def for_optimizers(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> Exchange:
         """Return the exchange to join with these optimizers. Raises OptimizerError if the job cannot run them."""
