@@ -14,6 +14,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from paceline.federated import partitions
 from paceline.launching.processes import fork_client
 from paceline.utils import advice
 from tests import tiers
@@ -85,3 +86,9 @@ def _keep_fork_server() -> Iterator[None]:
 def _forget_sites() -> None:
     """Tests use the same names for their sites, whose privacy ledgers must not add up."""
     shutil.rmtree(Path(os.environ["XDG_STATE_HOME"], "paceline"), ignore_errors=True)
+
+
+@pytest.fixture(autouse=True)
+def _forget_partitions() -> None:
+    """A federation from 0.1.0 does not resume in a process that has drawn today's partitions, as earlier tests do."""
+    partitions._Default.has_drawn_by_label = False

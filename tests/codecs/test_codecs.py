@@ -142,7 +142,8 @@ def test_top_k_sends_the_largest_magnitudes(values: str, seed: int, share: float
     codec = TopK(share, values)  # type: ignore[arg-type]
     gradient = random(1, numel, seed=seed)
     arrived, _ = sent(codec, gradient)
-    assert int((arrived != 0).sum()) == codec.count(numel)
+    # A random gradient may hold an exact zero, which looks like an element that was not sent.
+    assert int((arrived != 0).sum()) == min(codec.count(numel), int((gradient != 0).sum()))
     for block, found in zip(gradient.view(-1).split(BLOCK), arrived.view(-1).split(BLOCK), strict=True):
         if (found == 0).any():
             assert block[found == 0].abs().max() <= block[found != 0].abs().min()

@@ -51,8 +51,7 @@ def test_a_paused_simulation_resumes_and_attempts_its_void_rounds_again(runs):
 
 
 @pytest.fixture
-def plain(tmp_path, monkeypatch):
-    monkeypatch.setattr(federated.partitions._Default, "has_drawn_by_label", False)  # as in a new process
+def plain(tmp_path):
     return record.unpack("5ff8729", "federation", tmp_path)
 
 
