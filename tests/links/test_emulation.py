@@ -20,7 +20,7 @@ def test_links_are_throttled_without_namespaces(tmp_path: Path, monkeypatch: pyt
     with pytest.raises(JobError, match="not here"):
         paceline.launch(trains.fit, via="allreduce", **settings)
     slowed = paceline.launch(trains.fit, name="slowed", **settings)
-    plain = launch_threads(trains.fit, workers=2, runs=tmp_path)
+    plain = launch_threads(trains.fit, workers=2, runs=tmp_path, seed=slowed.job.seed)  # `launch` takes the process's.
     assert difference(slowed.weights(), plain.weights()) == 0
     assert slowed.metrics["network"] == "100mbit, by connections"
 
