@@ -1,6 +1,7 @@
 """`paceline check` finds planted faults at the right step, and accepts correct scripts."""
 
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from paceline.check.batches import NotComparable, concatenate
 from paceline.check.report import Report
 from paceline.check.runner import check
 from paceline.job import job
+from paceline.run.launcher.launcher import Launcher
 from tests.support.warm_programs import use_warm_programs
 
 pytestmark = pytest.mark.timeout(600)
@@ -88,6 +90,23 @@ def test_the_first_lines_of_a_script_delete_nothing(last_line: str) -> None:
     Path("train.py").write_text(f"import shutil\nshutil.rmtree('out')\n{last_line}")
     assert cli.run(["check", "train.py:train"]) == 2
     assert Path("out/model.pt").read_text() == "trained"
+
+
+def test_a_copy_that_finds_the_run_ended_does_not_hide_why_it_ended(monkeypatch, capsys) -> None:
+    """The first copy fails the run, and is slow to exit. The launcher sees the second one's exit before any other."""
+    poll = Launcher._poll
+
+    def poll_copies_first(launcher):
+        deadline_s = time.monotonic() + 120
+        while launcher.programs.copies.error is None and time.monotonic() < deadline_s:
+            launcher._poll_programs()
+            time.sleep(0.05)
+        poll(launcher)
+
+    monkeypatch.setattr(Launcher, "_poll", poll_copies_first)
+    Path("train.py").write_text("import atexit, time\natexit.register(time.sleep, 60)\ntrain = None")
+    assert cli.run(["check", "train.py:train"]) == 2
+    assert "cannot reach" not in "".join(capsys.readouterr())
 
 
 def test_random_numbers_in_the_step_are_no_fault() -> None:

@@ -45,7 +45,7 @@ from paceline.protocol.membership.admission import Admission
 from paceline.protocol.status import Status
 from paceline.run.launcher import modes, server_recovery
 from paceline.run.launcher.children import Children
-from paceline.run.launcher.failure_report import add_recovery_hint, run_error
+from paceline.run.launcher.failure_report import LINK_ERRORS, add_recovery_hint, run_error
 from paceline.run.launcher.local_programs import LocalPrograms
 from paceline.simulate.prediction import prediction_log
 from paceline.store.checkpoints import checkpoint_folder, failed_checks
@@ -179,7 +179,7 @@ class Launcher(BaseLauncher):
                 with self._progress, self._sigterm(), self.events.polling(signals.SIGINT, Event.CTRL_C):
                     self._supervise(checkpoint)
                 self._handle_events()
-                error = self._supervision.outcome(self._children_error(), checkpoint_folder.any_saved(folder))
+                error = self._outcome()
                 status = final_status(error)
             except KeyboardInterrupt as interrupted:
                 status, error = "interrupted", interrupted
@@ -345,6 +345,15 @@ class Launcher(BaseLauncher):
         self._progress.restart(f"{lost.what}; restarting {how}")
         self._children.start(checkpoint)
         return True
+
+    def _outcome(self) -> PacelineError | KeyboardInterrupt | None:
+        """Return what the run raises, once its processes have ended."""
+        error = self._supervision.outcome(self._children_error(), checkpoint_folder.any_saved(self.folder))
+        copies = None if self.programs is None else self.programs.copies
+        if copies is not None and error is copies.error and type(error).__name__ in LINK_ERRORS:
+            # This copy has found the run already failed, and has exited before the processes that know why.
+            return run_error(self.job, self.folder, self._children.ended, self._supervision.has_begun) or error
+        return error
 
     def _children_error(self) -> PacelineError | None:
         if self._supervision.lifecycle.cause is not None:  # The signal decides the outcome.
