@@ -1,5 +1,7 @@
 """Machines choose from real steps, say how fast those are, and accept a new kind of way from one file."""
 
+import sys
+
 import pytest
 import torch
 from msgspec.structs import replace
@@ -161,6 +163,9 @@ def test_machines_leave_turns_in_which_all_of_them_compute_every_pass():
 def striped_kind(monkeypatch):
     monkeypatch.setattr(kinds, "__path__", [*kinds.__path__, *new_kind.__path__])
     monkeypatch.setitem(KINDS, "striped", find_kinds()["striped"])
+    yield
+    # A later test would take this module for one of the script's files.
+    sys.modules.pop(f"{kinds.__name__}.striped")
 
 
 @pytest.mark.usefixtures("passes_of_a_second", "striped_kind")
