@@ -273,7 +273,8 @@ class Job:
             fields[key] = value
 
     def _refuse_if_overridden(self, key: str, value: Any) -> None:
-        given, used = shown(getattr(self, key)), shown(value)
+        given = shown(getattr(self, key))
+        used = shown(value)
         is_default = self.when is _DEFAULT_POLICY if key == "when" else given == shown(getattr(Job(), key))
         if given != used and not is_default:
             what = f'{key} = {given} has no effect with via = "{self.via}", which uses {key} = {used}'
@@ -409,10 +410,12 @@ class Job:
 
     def place(self, index: int) -> tuple[str, int]:
         """The host and port that server `index` listens on, over TCP."""
-        host, port = self.host, self.port
+        host = self.host
+        port = self.port
         if self.listen:
             host, _, text = self.listen.rpartition(":")
-            host, port = host.strip("[]"), int(text)
+            host = host.strip("[]")
+            port = int(text)
         return self.servers.host(index) or host, port + index if port else 0
 
     @property
@@ -525,7 +528,8 @@ def load(path: str | os.PathLike[str], sets: tuple[str, ...] = ()) -> Job:
         table = migration.migrate_job(table)
     table = canonical_keys(table)
     if isinstance(lacking := table.get("not_yet"), Mapping):
-        parts, other = ", ".join(map(str, lacking.get("parts", []))), lacking.get("runs_in", "none")
+        parts = ", ".join(map(str, lacking.get("parts", [])))
+        other = lacking.get("runs_in", "none")
         what = f"{os.fspath(path)} is a plan with {parts}: `paceline train` does not run that yet (runs in: {other})"
         raise JobError(what, f"the nearest that it runs: {lacking.get('nearest', 'none')}")
     script, colon, function = str(table.get("script", "")).rpartition(":")

@@ -52,7 +52,8 @@ def from_plain(plain: Any, like: Any) -> Any:
 
 def concatenate(first: Any, second: Any, batch_size: int) -> Any:
     """Join two recorded batches. Raises NotComparable unless their first dimension clearly counts examples."""
-    lengths, may_be_time_major = set(), []
+    lengths = set()
+    may_be_time_major = []
 
     def join(one: Any, other: Any) -> Any:
         if isinstance(one, Tensor | np.ndarray) and one.ndim and one.shape[1:] == other.shape[1:]:
@@ -85,7 +86,9 @@ class ReplayedLoader:
         self, loader: Any, batches: list[dict[str, Any]], length: int | None, end: Callable[[], object]
     ) -> None:
         self._end = end
-        self._loader, self._batches, self._length = loader, deque(batches), length
+        self._loader = loader
+        self._batches = deque(batches)
+        self._length = length
         self._like = next(iter(loader), None)
         self._single = self._training_pass()
         self._random = ""

@@ -86,7 +86,8 @@ class KeptFiles:
             shutil.rmtree(self._folder, ignore_errors=True)
 
     def _keep_if_overwritten(self, backup: _Backup) -> None:
-        now, before = backup.file.lstat(), backup.status
+        now = backup.file.lstat()
+        before = backup.status
         is_unchanged = (now.st_size, now.st_mtime_ns) == (before.st_size, before.st_mtime_ns)
         if is_unchanged or not stat.S_ISREG(before.st_mode):
             return

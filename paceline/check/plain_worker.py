@@ -23,7 +23,8 @@ class PlainWorker(BaseWorker):
     """Whether the script has read `seed`, and so may have a generator of its own."""
 
     def __init__(self, job: Job, recorder: Recorder) -> None:
-        self.job, self.args = job, job.args
+        self.job = job
+        self.args = job.args
         self.record_weight = lambda _: None
         self.cleanup = contextlib.ExitStack()
         self._recorder = recorder

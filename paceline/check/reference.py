@@ -38,7 +38,8 @@ from paceline.train.data.epoch_order import digest
 from paceline.train.optim.wrappers import PreparedScheduler
 
 HALF_TOLERANCE = 0.1
-NOISE, HALF_NOISE = 1e-4, 1e-2
+NOISE = 1e-4
+HALF_NOISE = 1e-2
 """A gradient below this share of the mean magnitude may be pure rounding, which Adam scales up to a full step."""
 
 OTHER_SCHEDULE = ", at the workers' learning rates. The script's schedule depends on the number of processes"
@@ -144,7 +145,8 @@ class Reference(Recorder):
 
     def _comparable_batches(self, loader: Any) -> list[dict[str, Any]]:
         """Find the `_last` step that one process can repeat, and return the batches up to it."""
-        batches, self._last = [], 0
+        batches = []
+        self._last = 0
         try:
             for step, pairs in self._steps.items():
                 for own, peer in pairs:
@@ -177,7 +179,9 @@ class Reference(Recorder):
 
     def _begin_call(self, index: int) -> None:
         pairs = self._steps[self.step + 1]
-        self._index, self._is_due, (self._own, self._peer) = index, index + 1 == len(pairs), pairs[index]
+        self._index = index
+        self._is_due = index + 1 == len(pairs)
+        self._own, self._peer = pairs[index]
         total = sum(call.weight for pair in pairs for call in pair) or 1.0
         self._own_share, self._peer_share = self._shares(self._own.weight / total, self._peer.weight / total)
         is_used = self._peer_share > 0
@@ -221,7 +225,8 @@ class Reference(Recorder):
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def _step(self, optimizer: int, step: Callable[[], object]) -> None:
-        probe, self._was_due = self._probe, self._is_due
+        probe = self._probe
+        self._was_due = self._is_due
         if len(self._steps[self.step + 1]) > 1 and len(probe.optimizers) > 1:
             self._give_up("worker.accumulate() is used with several optimizers")
         if not self._is_due:
@@ -287,7 +292,8 @@ class Reference(Recorder):
         )
 
     def _setting_cause(self, settings: dict[str, float]) -> str:
-        own, peer = self._own.settings, self._peer.settings
+        own = self._own.settings
+        peer = self._peer.settings
         changed = changed_setting(own, peer, "on worker 0", "on worker 1")
         changed = changed or changed_setting(settings, own, "in one process", "on the workers")
         return changed and (
@@ -373,7 +379,8 @@ class LibraryReference(GlobalBatchReference):
             rate, first = (self._own.settings.get(f"param_groups[{index}][{key!r}]") for key in ("lr", "initial_lr"))
             is_scheduled = first is not None and first == group.get("initial_lr")
             if is_scheduled and self._own.settings == self._peer.settings and rate != group["lr"]:
-                group["lr"], self._took_rates = rate, True
+                group["lr"] = rate
+                self._took_rates = True
         super()._step(optimizer, step)
 
     def _conclude(self) -> Finding:
@@ -414,7 +421,8 @@ def _relative_error(before: Tensor, expected: Tensor, found: Tensor, ignored: Te
     """
     if expected.shape != found.shape or not (expected.is_floating_point() or expected.is_complex()):
         return float(not torch.equal(expected.cpu(), found))
-    rounding, wide = 2 * torch.finfo(expected.dtype).eps, torch.promote_types(expected.dtype, torch.float32)
+    rounding = 2 * torch.finfo(expected.dtype).eps
+    wide = torch.promote_types(expected.dtype, torch.float32)
     before, expected, found = (each.detach().to("cpu", wide) for each in (before, expected, found))
     if not torch.equal(expected.isfinite(), found.isfinite()):
         return 1.0

@@ -186,7 +186,8 @@ class Sandbox:
         self._hide(entry)
 
     def _rename(self, plain: Function, /, src: Any, dst: Any, **_: Any) -> None:
-        source, target = _entry(src), _entry(dst)
+        source = _entry(src)
+        target = _entry(dst)
         if source in self._hidden or not os.path.lexists(source):
             raise missing(src)
         if not (self._is_original(source) or self._is_original(target)):

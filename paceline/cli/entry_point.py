@@ -149,7 +149,8 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
             continue
         path = flag[2:].replace("-", "_")
         if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
-            path, value = path.removeprefix("no_"), "false"
+            path = path.removeprefix("no_")
+            value = "false"
         elif path in ("no_hosts", "no_env") and not equals:
             path = path.removeprefix("no_")
         elif path in ("offer_project", "ddp", "accept_changes") and not equals:

@@ -146,7 +146,8 @@ def serve(
     """
     if file and not file.lower().endswith(".toml"):
         raise JobError(f"{file!r} is not a TOML file", "each site has its own script, which --script can select")
-    table, unused = _read(file), ("data", "argv", *field_types(Options))
+    table = _read(file)
+    unused = ("data", "argv", *field_types(Options))
     settings = {key: value for key, value in table.items() if key not in unused} | flags
     settings |= _merged(settings, resume, args=args, schedule=schedule)
     if settings.get("args") and not (args or enrolment or resume or settings.keys() & {"schedule", "enrolment"}):
@@ -196,7 +197,8 @@ def join(
     TARGET is the site's train function, script.py:function. Arguments after `--` go to the script.
     """
     limits = limits_from(flags, allow=dict(map(_rule, allow or ())))
-    before, sys.argv = sys.argv, [target.partition(":")[0], *json.loads(argv)]
+    before = sys.argv
+    sys.argv = [target.partition(":")[0], *json.loads(argv)]
     try:
         model = federated.join(
             target,
@@ -275,7 +277,8 @@ def _rule(text: str) -> tuple[str, Any]:
 @contextlib.contextmanager
 def _stderr_without_blocking() -> Iterator[None]:
     """Hold back what a stalled terminal does not accept, so that no message can stop the server's thread."""
-    stderr, ended = BestEffortStderr(), threading.Event()
+    stderr = BestEffortStderr()
+    ended = threading.Event()
     # `BestEffortStderr` finds the real stream under this name.
     proxy = SimpleNamespace(
         write=stderr.write, flush=stderr.flush, isatty=sys.stderr.isatty, rich_proxied_file=sys.stderr

@@ -83,7 +83,8 @@ def shown() -> Group:
     """All settings, a panel for each group."""
     fields = {field.name: field for field in dataclasses.fields(Job)}
     rest = tuple(name for name in fields if not any(name in names for names in GROUPS.values()))
-    types, docs = get_type_hints(Job), descriptions()
+    types = get_type_hints(Job)
+    docs = descriptions()
     panels = []
     for title, names in [*GROUPS.items(), *([("More", rest)] if rest else [])]:
         rows = Table.grid(padding=(0, 2, 0, 0))
@@ -102,7 +103,9 @@ def shown() -> Group:
 def field_help(declared: type) -> dict[str, str]:
     """Describe each field of a dataclass with its choices and default, from its docstring or the class's `Args`."""
     listed = re.findall(r"^ {4}(\w+): (.+(?:\n {8}.+)*)", inspect.getdoc(declared) or "", re.MULTILINE)
-    docs, types, texts = dict(listed) | descriptions(declared), get_type_hints(declared), {}
+    docs = dict(listed) | descriptions(declared)
+    types = get_type_hints(declared)
+    texts = {}
     for field in dataclasses.fields(declared):
         default = "" if field.default in (dataclasses.MISSING, None, (), 0) else field.default
         notes = {"Choices": _choices(types[field.name]), "Default": default}

@@ -39,7 +39,8 @@ def watch(
     """
     if web and (once or json_):
         raise JobError("--web cannot be combined with --once or --json", "give only one of them")
-    monitor, console = Monitor(Path(folder)), Console()
+    monitor = Monitor(Path(folder))
+    console = Console()
     with contextlib.suppress(KeyboardInterrupt):
         if web:
             with WebServer(monitor, host, port) as server:

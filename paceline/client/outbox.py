@@ -22,7 +22,8 @@ class Outbox:
         self, send: Callable[[m.Message | list[m.Message]], object], clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.may_hold = False
-        self._send, self._clock = send, clock
+        self._send = send
+        self._clock = clock
         self._held: list[m.Message] = []
         self._stepped_s = self._flushed_s = -math.inf
         self._has_short_steps = False
@@ -34,13 +35,16 @@ class Outbox:
 
     def flush(self) -> None:
         if self._held:
-            held, self._held, self._flushed_s = self._held, [], self._clock()
+            held = self._held
+            self._held = []
+            self._flushed_s = self._clock()
             self._send(held if len(held) > 1 else held[0])
 
     def _can_wait(self, message: m.Message) -> bool:
         now_s = self._clock()
         if isinstance(message, m.Announce):
-            self._has_short_steps, self._stepped_s = now_s - self._stepped_s < SHORT_STEP_S, now_s
+            self._has_short_steps = now_s - self._stepped_s < SHORT_STEP_S
+            self._stepped_s = now_s
         elif not isinstance(message, m.RequestBatch) or message.wait:
             return False
         return self._has_short_steps and now_s - self._flushed_s < HOLD_S

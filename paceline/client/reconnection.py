@@ -122,7 +122,8 @@ class Reconnector:
 
     def reset(self) -> None:
         """End the outage, because the new link has proved to work."""
-        self._backoff, self.reason = None, ""
+        self._backoff = None
+        self.reason = ""
 
     def dial(self, address: str, token: bytes, request: m.Rejoin) -> socket.socket:
         """Return an authenticated connection to the server process that this worker left.
@@ -130,7 +131,8 @@ class Reconnector:
         Raises RestartRequired, WorkerLost if the run no longer needs this worker, ServerLost at the time limit, or
         Interrupted after a signal.
         """
-        refused_since_s, has_warned = math.inf, False
+        refused_since_s = math.inf
+        has_warned = False
         while True:
             self._wait_for_attempt()
             try:

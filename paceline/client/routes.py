@@ -61,7 +61,8 @@ class Router:
 
     def __init__(self, rank: int, server: Callable[[], str], token: bytes) -> None:
         self.rank = rank
-        self._server, self._token = server, token
+        self._server = server
+        self._token = token
         self._silent: dict[tuple[str, str], futures.Future[bool]] = {}
         """The latest attempt for each host and IP address that has not answered in time."""
 

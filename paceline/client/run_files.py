@@ -139,7 +139,8 @@ class RemoteRunFolder(RunFolder):
 
     def attach(self, client: Client) -> None:
         super().attach(client)
-        self._client, self._thread = client, threading.get_ident()
+        self._client = client
+        self._thread = threading.get_ident()
         client.route(m.FileWritten, self._on_written, self._rewind)
 
     def flush(self) -> None:
@@ -182,7 +183,8 @@ class RemoteRunFolder(RunFolder):
 
     def _send(self, file: BinaryIO | Stream, part: m.CheckpointFile) -> None:
         """Send a file, and wait until the server has written it."""
-        client, name = self._client, part.file
+        client = self._client
+        name = part.file
         assert client is not None
         incarnation = client.protocol.incarnation
         replies = self._replies[name] = queue.SimpleQueue()

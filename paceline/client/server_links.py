@@ -129,7 +129,8 @@ class ServerLinks:
                     sockets.append(self._open_socket(server, timeout_s))
                     opened.callback(sockets[-1].close)
             opened.pop_all()
-        self._local_host, self._connected_s = transport.own_host(socks[0][0]), time.monotonic()
+        self._local_host = transport.own_host(socks[0][0])
+        self._connected_s = time.monotonic()
         self._loop.call(self._attach_all, socks)
         if not self._thread.is_alive():
             self._thread.start()
@@ -148,7 +149,8 @@ class ServerLinks:
             is_taken = address == self._addresses[0]  # A tunnel to server 0 can have the next server's port number.
             target = Target("" if is_taken else address, "", self.token, is_server=True)
             return self.router.connect(target, request, timeout_s)
-        first_socket, self._first_socket = self._first_socket, None
+        first_socket = self._first_socket
+        self._first_socket = None
         return first_socket or transport.connect_to_server(address, self.token, timeout_s)
 
     def _attach_all(self, socks: Sequence[Sequence[socket.socket]]) -> None:
@@ -184,7 +186,9 @@ class ServerLinks:
                 sock.close()  # Peers would dial the old address.
                 raise RestartRequired(f"this host's address changed from {self._local_host} to {host}", RESTART_FIX)
         except PacelineError as error:
-            self.error, self.aborted, self.protocol.timed_out = error, True, True
+            self.error = error
+            self.aborted = True
+            self.protocol.timed_out = True
             raise
         try:
             self._connect(ATTEMPT_S)
@@ -200,7 +204,8 @@ class ServerLinks:
                 old.append(link.detach())
             self._traffic[0] += link.bytes_in
             self._traffic[1] += link.bytes_out
-        self._links, self._by_server = [], []
+        self._links = []
+        self._by_server = []
         self._greeted = 0
         self.protocol.next_incarnation()
         for reset in self._reset_callbacks.values():
@@ -392,7 +397,8 @@ class ServerLinks:
     def _heartbeat(self) -> None:
         """Send a heartbeat and check the coordinator's. After a suspend, the coordinator gets one more period."""
         now_s = time.monotonic()
-        awake, self._heartbeat_s = now_s - self._heartbeat_s < self.lease_s / 2, now_s
+        awake = now_s - self._heartbeat_s < self.lease_s / 2
+        self._heartbeat_s = now_s
         if not self._links or self._greeted < len(self._links) or self.is_tunnelled:
             return
         self._links[0].send(m.Heartbeat())

@@ -19,7 +19,8 @@ def check_can_sum(name: str, setting: str = "", other_fix: str = "") -> None:
 
 def check(job: Any) -> None:
     """Raise JobError if a codec is unknown, or is not exact enough for its use."""
-    codec, down = parse(job.codec), parse(job.codec_down)
+    codec = parse(job.codec)
+    down = parse(job.codec_down)
     if job.codec_down == "auto":
         raise JobError('codec_down = "auto"', 'name a codec, such as "int8"')
     if not down.exact:

@@ -58,12 +58,14 @@ class TopK(Sparse):
         count = self.count(form.numel)
         top, indices = (torch.empty(count, dtype=dtype, device="cpu") for dtype in (left.dtype, torch.int16))
         if not kernels.top_k(values, error, left, self.kept(BLOCK), self.kept(form.numel % BLOCK), top, indices):
-            residual, at = add_error(values, error, left), 0
+            residual = add_error(values, error, left)
+            at = 0
             for blocks in block_rows(residual, BLOCK):
                 k = self.kept(blocks.shape[1])
                 found = blocks.abs().topk(k, dim=1, sorted=False).indices.sort(dim=1).values
                 here = slice(at, at + found.numel())
-                top[here], indices[here] = blocks.gather(1, found).view(-1), found.view(-1)
+                top[here] = blocks.gather(1, found).view(-1)
+                indices[here] = found.view(-1)
                 blocks.scatter_(1, found, 0.0)
                 at = here.stop
         if self.dtype == left.dtype:
@@ -103,7 +105,8 @@ class RandK(Sparse):
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
         seed = own or 0
-        residual, sent = add_error(values, error, left), [torch.tensor([seed], device="cpu")]
+        residual = add_error(values, error, left)
+        sent = [torch.tensor([seed], device="cpu")]
         for blocks, indices in self._sample(seed, residual):
             found = blocks[:, indices].float()
             blocks[:, indices] -= found
@@ -111,7 +114,8 @@ class RandK(Sparse):
         return sent, seed + 1
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
-        seed, values = int(payload[:8].view(torch.int64)), payload[8:].view(torch.float32)
+        seed = int(payload[:8].view(torch.int64))
+        values = payload[8:].view(torch.float32)
         found = torch.zeros(form.numel, device="cpu")
         for blocks, indices in self._sample(seed, found):
             blocks[:, indices] = values[: len(blocks) * len(indices)].view(len(blocks), -1)
@@ -122,7 +126,8 @@ class RandK(Sparse):
         """Return the blocks as rows, with their sampled indices: one from each of k equal intervals."""
         drawn = []
         for blocks in block_rows(values, BLOCK):
-            length, count = blocks.shape[1], self.kept(blocks.shape[1])
+            length = blocks.shape[1]
+            count = self.kept(blocks.shape[1])
             ends = np.arange(count + 1, dtype=np.uint64) * np.uint64(length) // np.uint64(count)
             raw = np.random.PCG64(seed).random_raw(count)
             indices = ends[:-1] + raw % np.diff(ends)
@@ -154,7 +159,8 @@ class SparseTwoBit(Codec):
     def encode(
         self, values: Tensor, error: Tensor | None, left: Tensor, form: Form, own: Any
     ) -> tuple[list[Tensor], Any]:
-        levels, codes = [], []
+        levels = []
+        codes = []
         for blocks in block_rows(add_error(values, error, left), self.size):
             count = math.ceil(blocks.shape[1] / self.stride)
             magnitudes, indices = blocks.abs().topk(count, dim=1)
@@ -170,10 +176,8 @@ class SparseTwoBit(Codec):
 
     def decode(self, payload: Tensor, form: Form) -> Tensor:
         start = 8 * math.ceil(form.numel / self.size)
-        levels, codes = (
-            _signed(payload[:start].view(torch.float32).view(-1, 2)),
-            payload[start:].view(torch.int16).long(),
-        )
+        levels = _signed(payload[:start].view(torch.float32).view(-1, 2))
+        codes = payload[start:].view(torch.int16).long()
         blocks = torch.arange(codes.numel(), device="cpu") // (self.size // self.stride)
         where = blocks * self.size + codes % self.size
         if int(where.max()) >= form.numel:

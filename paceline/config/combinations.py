@@ -31,8 +31,11 @@ class Exclusion(NamedTuple):
 FRONT_ENDS = ("plain loop", "Trainer", "accelerate", "Lightning", "Keras", "Spark")
 CAPABILITIES = ("elastic joining", "local steps", "auto", "split models", "machines", "federation", "paceline check")
 
-_VIA, _WHEN, _LINK = 'via = "{j.via}"', 'when = "{j.when.kind}"', 'link = "{j.link}"'
-_CODEC, _ON_FAILURE = 'codec = "{j.codec}"', 'on_failure = "{j.on_failure}"'
+_VIA = 'via = "{j.via}"'
+_WHEN = 'when = "{j.when.kind}"'
+_LINK = 'link = "{j.link}"'
+_CODEC = 'codec = "{j.codec}"'
+_ON_FAILURE = 'on_failure = "{j.on_failure}"'
 
 
 def _compresses_shards(job: Any) -> bool:

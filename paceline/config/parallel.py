@@ -95,7 +95,8 @@ class Parallel:
             raise JobError("parallel.shares with a pipeline's cuts or schedule", "leave one of them out")
 
     def _check_cuts(self) -> None:
-        what, stages = f"parallel.cuts = {list(self.cuts)}", len(self.cuts) + 1
+        what = f"parallel.cuts = {list(self.cuts)}"
+        stages = len(self.cuts) + 1
         if self.cuts[0] < 1 or list(self.cuts) != sorted(set(self.cuts)):
             raise JobError(what, "give increasing block indices, 1 or more")
         if self.pipeline == 1:
@@ -149,7 +150,8 @@ def given_settings(value: Any) -> dict[str, Any]:
     else:
         fix = 'give a table such as {"fsdp": 2}, or text such as "pipeline=2,micro_batches=8"'
         raise JobError(f"parallel = {value!r}", fix)
-    known, given = list(values.field_types(Parallel)), dict[str, Any]()
+    known = list(values.field_types(Parallel))
+    given = dict[str, Any]()
     for typed, item in pairs:
         if (key := canonical_key(str(typed))) not in known:
             raise JobError(f"unknown setting 'parallel.{key}'", nearest(key, known))

@@ -124,14 +124,17 @@ def policy(value: Any) -> Policy:
         return value
     if isinstance(value, str):
         kind, _, rest = value.partition(":")
-        given, words = {}, rest.split(",") if rest else []
+        given = {}
+        words = rest.split(",") if rest else []
     elif isinstance(value, Mapping) and "kind" in value:
-        given, words = dict(value), []
+        given = dict(value)
+        words = []
         kind = str(given.pop("kind"))
     else:
         raise JobError(f"when = {value!r}", f'give "ssp:3", or a table whose kind is one of {", ".join(REGISTRY)}')
     cls = find(canonical(kind, REGISTRY))
-    types, defaults = field_types(cls), settings(cls)  # type: ignore[arg-type]
+    types = field_types(cls)  # type: ignore[arg-type]
+    defaults = settings(cls)
     shown = [key if default is dataclasses.MISSING else f"{key}={default}" for key, default in defaults.items()]
     signature = f"its settings: {', '.join(shown) or 'none'}"
     if len(words) > len(types):

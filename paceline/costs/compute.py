@@ -13,7 +13,10 @@ def gpt_parameters(layers: Count, hidden: Count, vocabulary: Count, sequence: Co
     >>> gpt_parameters(96, 12288, 51200, 2048)
     Count('1.746e+11')
     """
-    L, h, V, s = int(layers), int(hidden), int(vocabulary), int(sequence)
+    L = int(layers)
+    h = int(hidden)
+    V = int(vocabulary)
+    s = int(sequence)
     return Count(12 * L * h**2 + 13 * L * h + (V + s) * h)
 
 

@@ -137,7 +137,8 @@ class Link:
         _not_negative(self, "latency_s")
         if not self.curve:
             raise JobError("curve is empty", "give pairs of payload bytes and bits per second, as [[1000, 1e9]]")
-        last_bytes, last_s = 0, 0.0
+        last_bytes = 0
+        last_s = 0.0
         for payload_bytes, bits_per_s in self.curve:
             _at_least("curve's payload", payload_bytes, 1)
             _above_zero(f"curve's rate of {payload_bytes} bytes", bits_per_s)
@@ -149,7 +150,8 @@ class Link:
                     f"curve: {payload_bytes} bytes take {taken_s:.3g} s, less than the {last_s:.3g} s of {last_bytes}"
                 )
                 raise JobError(what, "correct the rates so that larger payloads take longer")
-            last_bytes, last_s = payload_bytes, taken_s
+            last_bytes = payload_bytes
+            last_s = taken_s
         _check_spread(self.spread)
 
     def transfer_s(self, nbytes: float) -> float:
@@ -173,10 +175,12 @@ class Link:
             return 8 * nbytes / low_rate
         for high_bytes, high_rate in self.curve[1:]:
             if nbytes <= high_bytes:
-                low_s, high_s = 8 * low_bytes / low_rate, 8 * high_bytes / high_rate
+                low_s = 8 * low_bytes / low_rate
+                high_s = 8 * high_bytes / high_rate
                 share = math.log(nbytes / low_bytes) / math.log(high_bytes / low_bytes)
                 return min(max(low_s * (high_s / low_s) ** share, low_s), high_s)
-            low_bytes, low_rate = high_bytes, high_rate
+            low_bytes = high_bytes
+            low_rate = high_rate
         return 8 * nbytes / low_rate
 
 

@@ -42,7 +42,8 @@ def _normal_score(n: int, k: int) -> float:
 
     if 2 * k > n + 1:
         return -_normal_score(n, n + 1 - k)
-    normal, part = NormalDist(), k / (n + 1)
+    normal = NormalDist()
+    part = k / (n + 1)
     centre = normal.inv_cdf(part)
     width = math.sqrt(part * (1 - part) / (n + 2)) / normal.pdf(centre)
     logs = {}

@@ -73,7 +73,8 @@ class Quantity(float):
     def _read(cls, text: str) -> float:
         found = re.fullmatch(r"([-+]?[\d._]+(?:[eE][-+]?\d+)?)(.*)", text.strip(), re.DOTALL)
         try:
-            number, spelling = float(found[1]), "".join(found[2].split()).replace("/sec", "/s")  # type: ignore[index]
+            number = float(found[1])  # type: ignore[index]
+            spelling = "".join(found[2].split()).replace("/sec", "/s")  # type: ignore[index]
         except TypeError, ValueError:
             raise UnitError(f"{text!r} is not {cls.called}", cls.written()) from None
         if spelling in cls.names:
@@ -111,7 +112,8 @@ class Quantity(float):
         name, factor = self.shown[0]
         for name_, factor_ in self.shown:
             if float(self) >= factor_ * (1 - 1e-9):
-                name, factor = name_, factor_
+                name = name_
+                factor = factor_
         return f"{float(self) / factor:.4g}" + (f" {name}" if name else "")
 
     def __repr__(self) -> str:

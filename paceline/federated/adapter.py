@@ -19,7 +19,8 @@ from paceline.utils.libraries import PEFT
 from paceline.utils.log import notice
 from paceline.utils.phrases import first_few
 
-CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CONFIG = "adapter_config.json"
+WEIGHTS = "adapter_model.safetensors"
 
 LAYOUT = "paceline"
 """The key of a description that holds a `Layout`. All other keys are peft's."""
@@ -143,12 +144,11 @@ def _layout(tensors: ModelTensors, owner: Any, active: list[str]) -> Layout:
     prefix = PREFIX if _has_own_adapter(owner) else ""
     keys = {_without_wrappers(prefix + key): names.get(id(tensor), key) for key, tensor in saved.items()}
     keys = {key: name for key, name in keys.items() if UNUSED not in key}
-    placed, needed = (
-        set(keys.values()),
-        {names[id(tensor)] for name, tensor in tensors.shared.items() if UNUSED not in name},
-    )
+    placed = set(keys.values())
+    needed = {names[id(tensor)] for name, tensor in tensors.shared.items() if UNUSED not in name}
     for key, tensor in ModelTensors(owner).all.items():
-        name, parts = names[id(tensor)], key.split(".")
+        name = names[id(tensor)]
+        parts = key.split(".")
         if others := (owner.peft_config.keys() - {active[0]}).intersection(parts):
             needed |= {name} if others.intersection(active) else set()
         elif name in needed and name not in placed and (prefix + key).startswith(PREFIX):

@@ -58,7 +58,8 @@ def parse(name: str, rule: Any) -> Range | Choices:
         ends = rule
     try:
         if ends and ends.keys() <= {"min", "max"}:
-            low, high = ends.get("min", ""), ends.get("max", "")
+            low = ends.get("min", "")
+            high = ends.get("max", "")
             found = Range(-math.inf if low == "" else float(low), math.inf if high == "" else float(high))
             if found.low <= found.high:
                 return found

@@ -25,12 +25,16 @@ from paceline.errors import DataError
 
 MAX_BYTES = 200_000
 MAX_DIMENSIONS = 8
-MAX_AUC_CLASSES, MAX_CONFUSION_CLASSES, MAX_RECALL_CLASSES = 32, 128, 8192
+MAX_AUC_CLASSES = 32
+MAX_CONFUSION_CLASSES = 128
+MAX_RECALL_CLASSES = 8192
 
-BINS, BINS_PER_UNIT = 16384, 1024
+BINS = 16384
+BINS_PER_UNIT = 1024
 """The score bins are even in asinh(logit), which separates scores near 0.5 and also the smallest float64 values."""
 
-MAX_BINS_PER_CLASS, MAX_SENT_BINS = 1024, 8192
+MAX_BINS_PER_CLASS = 1024
+MAX_SENT_BINS = 8192
 SUM_TOLERANCE = 0.02
 """A softmax in bfloat16 misses a sum of 1 by up to 0.01."""
 
@@ -96,12 +100,14 @@ class ArrayReports:
         """
         if not isinstance(prefix, str):
             raise DataError(f"the prefix is {prefix!r}", 'give a string, such as "test"')
-        scores, labels = _to_array(scores, "the scores"), _to_array(labels, "the labels")
+        scores = _to_array(scores, "the scores")
+        labels = _to_array(labels, "the labels")
         if not scores.size and not labels.size:
             return
         scores = _to_probabilities(scores)
         rows, classes = scores.shape
-        labels, prefix = _to_classes(labels, rows, classes), prefix.rstrip("_")
+        labels = _to_classes(labels, rows, classes)
+        prefix = prefix.rstrip("_")
         if prefix not in self._predictions:
             self._predictions[prefix] = _Predictions(classes)
         if (before := self._predictions[prefix].classes) != classes:
@@ -142,7 +148,8 @@ class _Predictions:
     """
 
     def __init__(self, classes: int) -> None:
-        self.classes, self.rows = classes, 0
+        self.classes = classes
+        self.rows = 0
         shape = classes if classes <= MAX_RECALL_CLASSES else 1, classes if classes <= MAX_CONFUSION_CLASSES else 2
         self.counts = np.zeros(shape, np.int64)
         self._bins = np.zeros((_curves(classes), BINS, 2), np.int64)
@@ -164,7 +171,8 @@ class _Predictions:
         for curve, bins in enumerate(self._bins):
             positions = np.flatnonzero(bins.any(axis=1))
             counts = bins[positions]
-            rows, starts = counts.sum(axis=1), _merge_starts(counts, limit, min_count)
+            rows = counts.sum(axis=1)
+            starts = _merge_starts(counts, limit, min_count)
             sums = np.add.reduceat(counts, starts)
             totals = sums.sum(axis=1)
             # A merged bin lies at the mean of its rows, because its edges would show the scores of single rows.
@@ -183,7 +191,8 @@ def _merge_starts(counts: np.ndarray, limit: int, min_count: int) -> np.ndarray:
     if len(counts) > limit:  # Positives and negatives get equal shares of the bins, so a rare class keeps its detail.
         mass = (counts / counts.sum(axis=0).clip(1)).sum(axis=1)
         candidates = candidates[np.diff(np.floor((mass.cumsum() - mass / 2) / mass.sum() * limit)) > 0]
-    before, starts = [0, *counts.sum(axis=1).cumsum().tolist()], [0]
+    before = [0, *counts.sum(axis=1).cumsum().tolist()]
+    starts = [0]
     for index in candidates.tolist():
         if min(before[index] - before[starts[-1]], before[-1] - before[index]) >= min_count:
             starts.append(index)
@@ -326,7 +335,8 @@ def _read(tensors: Mapping[str, Tensor], kind: str, name: str) -> _Report:
     if kind == "unknown":
         raise DataError("it is of no known kind")
     if kind == "mean":
-        mean, weight = take("mean", torch.float64), take("weight", torch.float64)
+        mean = take("mean", torch.float64)
+        weight = take("weight", torch.float64)
         if weight.shape or not 0 < weight <= 2.0**53:
             raise DataError("its weight is not a positive, finite number")
         if not (abs(mean) < 1e200).all():
@@ -338,13 +348,15 @@ def _read(tensors: Mapping[str, Tensor], kind: str, name: str) -> _Report:
         raise DataError(f"its counts have the shape {list(counts.shape)}")
     if counts.min() < 0 or not counts.any():
         raise DataError("its counts are negative or all zero")
-    rows, curves = int(counts.sum()), _curves(classes)
+    rows = int(counts.sum())
+    curves = _curves(classes)
     if not curves:
         return _Report(counts, float(rows))
     bins = take("bins", torch.int32).astype(np.int64)
     if bins.shape[1:] != (3,) or bins.min() < 0 or bins[:, 0].max() >= curves * BINS:
         raise DataError("its score bins are negative or malformed")
-    sums, positives = np.zeros((curves, 2), np.int64), counts.sum(axis=1)[-curves:]
+    sums = np.zeros((curves, 2), np.int64)
+    positives = counts.sum(axis=1)[-curves:]
     np.add.at(sums, bins[:, 0] // BINS, bins[:, 1:])
     if not np.array_equal(sums, np.column_stack([rows - positives, positives])):
         raise DataError("its score bins do not add up to its confusion matrix")
@@ -371,7 +383,8 @@ def _score(reports: list[_Report], prefix: str) -> tuple[dict[str, float], dict[
     """Return the scalars and the arrays of the predictions of one or more sites."""
     counts = sum((report.values for report in reports[1:]), reports[0].values)
     is_matrix = counts.shape[0] == counts.shape[1]
-    right, rows = counts.diagonal() if is_matrix else counts[:, 1], counts.sum(axis=1)
+    right = counts.diagonal() if is_matrix else counts[:, 1]
+    rows = counts.sum(axis=1)
     scalars = {"accuracy": right.sum() / rows.sum()}
     arrays = {"confusion": counts.tolist()} if is_matrix else {}
     if np.count_nonzero(rows) > 1:

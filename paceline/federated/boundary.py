@@ -160,7 +160,8 @@ def _choices(task: m.Task, settings: Settings, limits: Limits, own_args: Collect
         if not name.startswith("args."):
             yield name, getattr(settings, name)
     for name in LOCAL_WORK if limits.strict else ():
-        value, default = getattr(settings, name), getattr(Settings, name, [])
+        value = getattr(settings, name)
+        default = getattr(Settings, name, [])
         if name == "local_layers":  # The site's own demands need no rule.
             value = [each for each in value if each not in limits.local_layers]
         if value != default:

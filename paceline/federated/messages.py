@@ -364,7 +364,8 @@ def unpack(meta: bytes, payload: bytes | bytearray | memoryview | None, kinds: A
         if prod(filter(None, shape)) > MAX_ELEMENTS:
             raise FrameError(f"a tensor has the shape {shape}")
         nbytes = prod(shape) * dtype_of(name).itemsize
-        values, rest = rest[:nbytes], rest[nbytes + -nbytes % ALIGNMENT_BYTES :]
+        values = rest[:nbytes]
+        rest = rest[nbytes + -nbytes % ALIGNMENT_BYTES :]
         return from_bytes(values, dtype_of(name), shape)
 
     try:

@@ -146,7 +146,8 @@ def load(targets: Tensors, values: Tensors, source: str) -> None:
     """Overwrite all `targets` and clear their gradients. Raises ModelError unless names, shapes and dtypes agree."""
     fix = "build the same model, with the same frozen and local layers, at every site and in every round"
     if targets.keys() != values.keys():
-        missing, extra = sorted(targets.keys() - values.keys())[:5], sorted(values.keys() - targets.keys())[:5]
+        missing = sorted(targets.keys() - values.keys())[:5]
+        extra = sorted(values.keys() - targets.keys())[:5]
         raise ModelError(f"{source} does not fit this model: it lacks {missing} and adds {extra}", fix)
     with torch.no_grad():
         for name, target in targets.items():

@@ -48,7 +48,9 @@ class RunFolder(Journal):
     """
 
     def __init__(self, path: Path, settings: Settings, synced: bool) -> None:
-        self.path, self.settings, self._synced = path, settings, synced
+        self.path = path
+        self.settings = settings
+        self._synced = synced
         self._events = EventLog(path / EVENTS)
         self.listeners: list[Callable[[str, dict[str, Any]], None]] = []
         """Each is called with the kind and the fields of every event."""
@@ -96,7 +98,9 @@ class RunFolder(Journal):
 
     def server(self, deployed: bool = False) -> Server:
         """Return a server that continues from this folder's checkpoint and writes to this folder."""
-        state, weights, inherited = self.load(), None, None
+        state = self.load()
+        weights = None
+        inherited = None
         if self.settings.initial_weights and not state.weights:
             weights = _read_initial_weights(self.settings)
             inherited = statistics.inherited_by(_initial_file(self.settings))

@@ -256,7 +256,8 @@ class Settings:
                 if getattr(self, name) != getattr(Settings, name):
                     raise self._conflict(name, "secure_aggregation", "turn secure_aggregation on")
             return
-        size, sized_by = self.cohort_size, "clients_per_round" if self.clients_per_round else "clients"
+        size = self.cohort_size
+        sized_by = "clients_per_round" if self.clients_per_round else "clients"
         for other, is_unsound, fix in (
             ("aggregator", self.aggregator != "mean", 'the server sees only a sum: use aggregator = "mean"'),
             ("codec", self.codec != "none", 'masked values cannot be compressed: use codec = "none"'),

@@ -72,7 +72,8 @@ def difference(value: Tensor, start: Tensor) -> np.ndarray:
     A buffer may hold infinities. One that stays, as in an attention mask, gives 0. One that is replaced, as in a
     quantization observer, gives the new value.
     """
-    new, old = _as_array(value), _as_array(start)
+    new = _as_array(value)
+    old = _as_array(start)
     base = np.where(np.isinf(old), 0, old)
     return np.subtract(new, base, out=np.zeros(old.shape), where=new != old, dtype=np.float64)
 

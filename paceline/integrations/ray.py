@@ -197,8 +197,11 @@ class _Watcher:
 
     def __init__(self, ray: Any, tasks: list[Any], served: Serving, least: int) -> None:
         self.error: PacelineError | None = None
-        self._healthy, self._least = len(tasks), least
-        self._ray, self._pending, self._served = ray, tasks, served
+        self._healthy = len(tasks)
+        self._least = least
+        self._ray = ray
+        self._pending = tasks
+        self._served = served
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True, name="paceline-ray")
         self._thread.start()

@@ -32,7 +32,9 @@ class Hosts:
         Server 0 reuses its `earlier` certificate, and also its port if the job names none. Servers that listen on
         all interfaces get loopback addresses, which outlast a change of the host's address.
         """
-        job, sockets, addresses = self.job, [], []
+        job = self.job
+        sockets = []
+        addresses = []
         role = "worker" if job.servers.placement == "colocated" else "server"
         tls = "on" if job.advertise and job.tls == "auto" else job.tls  # A forwarded loopback port leaves this host.
         with socket_folder() as folder, contextlib.ExitStack() as stack:

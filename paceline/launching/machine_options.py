@@ -49,7 +49,8 @@ class MachineOptions:
 def _parse_devices(devices: int | str) -> int:
     from paceline.train.device import count_devices  # This imports PyTorch.
 
-    text, visible = str(devices).strip().lower(), count_devices()
+    text = str(devices).strip().lower()
+    visible = count_devices()
     if text == "all":
         return max(1, visible)
     if not text.isdecimal() or not int(text):

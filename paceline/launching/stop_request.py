@@ -56,7 +56,8 @@ def stop(folder: Path, wait_s: float) -> str:
     """End the run, wait until its launcher has exited, and return its outcome. Raises JobError or TimedOut."""
     if folder.is_file():
         return _stop_joiner(folder, wait_s)
-    was_running, deadline_s = bool(folder_lock.holder(folder)), time.monotonic() + wait_s
+    was_running = bool(folder_lock.holder(folder))
+    deadline_s = time.monotonic() + wait_s
     while holder := folder_lock.holder(folder):
         try:
             (folder / FILE).touch()  # It is repeated, because a launcher that is only starting removes the file.

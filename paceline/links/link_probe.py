@@ -9,7 +9,8 @@ PINGS = 3
 ENOUGH_S = 0.15
 """Messages grow until an echo takes this much longer than an empty one, which keeps the probe short on a slow link."""
 
-SLOW_START_ROUND_TRIPS, LONG_S = 10, 0.6
+SLOW_START_ROUND_TRIPS = 10
+LONG_S = 0.6
 """An echo that exceeds both by itself was not held up by TCP's congestion window, and is not repeated."""
 
 
@@ -29,7 +30,8 @@ def probe_link(
     """
 
     def echo_s(nbytes: int) -> float:
-        payload, began_s = os.urandom(nbytes), clock()  # random, because a tunnel may compress
+        payload = os.urandom(nbytes)  # random, because a tunnel may compress
+        began_s = clock()
         echo(payload)
         return clock() - began_s
 

@@ -98,7 +98,8 @@ class BatchOffers:
         tensors = trees.dense_tensors(batch)
         if sum(each.nbytes for each in tensors) > OFFER_BYTES:
             return None
-        states, earlier = same_inputs.host_states(), self._sent_states
+        states = same_inputs.host_states()
+        earlier = self._sent_states
         numpy = [each.tobytes() if isinstance(each, np.ndarray) else each for each in trees.walk(states["numpy"])]
         self._sent_states = bytes(as_bytes(states["torch"])), numpy, states["python"]
         changed = b"" if self._sent_states == earlier else EncodedState(states, "batch").to_bytes()

@@ -132,7 +132,10 @@ class _WholeBatchNorm(torch.autograd.Function):
         ctx: Any, values: Tensor, weight: Any, bias: Any, whole: Statistics, eps: float, gather: Gather, on_second: Any
     ) -> Tensor:
         ctx.save_for_backward(values, weight)
-        ctx.whole, ctx.eps, ctx.gather, ctx.on_second_order = whole, eps, gather, on_second
+        ctx.whole = whole
+        ctx.eps = eps
+        ctx.gather = gather
+        ctx.on_second_order = on_second
         return normalize(values, weight, bias, whole, eps)
 
     @staticmethod
@@ -151,11 +154,14 @@ class _WholeBatchNorm(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def _exchange_backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        (values, weight), (size, mean, variance), needs = ctx.saved_tensors, ctx.whole, ctx.needs_input_grad
+        values, weight = ctx.saved_tensors
+        size, mean, variance = ctx.whole
+        needs = ctx.needs_input_grad
         inverse = (variance + ctx.eps).rsqrt()
         scale = torch.ones_like(mean) if weight is None else weight.cpu().double()
         operands = _operands(values, scale, mean, variance, mean, inverse)
-        of_values, own = None, _operands(values, 0 * mean, 0 * mean)
+        of_values = None
+        own = _operands(values, 0 * mean, 0 * mean)
         if values.numel():  # This takes the statistics for constants.
             _, *own = torch.ops.aten.native_batch_norm_backward(
                 gradient, values, *operands, False, ctx.eps, [False, True, True]

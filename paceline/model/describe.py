@@ -87,7 +87,8 @@ def with_optimizers(spec: ModelSpec, parameters: Sequence[Tensor], optimizers: S
     """Return the spec of the same model with other optimizers. `parameters` are in the order of `spec.tensors`."""
     pairs = list(zip(spec.tensors, parameters, strict=True))
     indices = _group_indices(optimizers, {id(parameter): tensor.name for tensor, parameter in pairs})
-    off, tensors = _temporarily_frozen(optimizers), []
+    off = _temporarily_frozen(optimizers)
+    tensors = []
     for tensor, parameter in pairs:
         trained = parameter.requires_grad or id(parameter) in off
         optimizer_index, group = indices.get(id(parameter), (0, FROZEN)) if trained else (0, FROZEN)

@@ -43,7 +43,8 @@ class Alias:
 
     def check_exposed(self) -> None:
         """Count a change since the last hash as a write."""
-        before, self.exposed_hash = self.exposed_hash, xxhash.xxh3_128_intdigest(as_bytes(self.values))
+        before = self.exposed_hash
+        self.exposed_hash = xxhash.xxh3_128_intdigest(as_bytes(self.values))
         self.writes += before not in (None, self.exposed_hash)
 
     def on_assigned(self, parameter: Tensor) -> None:
@@ -171,7 +172,8 @@ class BufferWrites:
         written = []
         for name in self._owners:
             if (buffer := self.buffer(name)) is not None:
-                seen, version = self._seen.get(name), version_or_zero(buffer)
+                seen = self._seen.get(name)
+                version = version_or_zero(buffer)
                 if seen is None or seen[0]() is not buffer or seen[1] != version:
                     self._seen[name] = ref(buffer), version
                     written.append(name)

@@ -49,7 +49,8 @@ class _Overflow:
     """The script has not asked for files, so this moves a parameter only when no other tensor shares its memory."""
 
     def __init__(self, limit_bytes: float) -> None:
-        self._limit_bytes, self._counted_bytes = limit_bytes, 0
+        self._limit_bytes = limit_bytes
+        self._counted_bytes = 0
         self._parameters = weakref.WeakValueDictionary[int, nn.Parameter]()
 
     def add(self, parameter: nn.Parameter) -> None:

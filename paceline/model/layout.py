@@ -203,7 +203,8 @@ def _split_tensors(
         slices = shared.get(alike)
         end = slices[-1].offset + slices[-1].numel if slices else 0
         if slices is None or end + numel > capacity:
-            slices, end = [], 0
+            slices = []
+            end = 0
             shared[alike] = slices
             chunks.append((tensor.dtype, slices))
         slices.append(Slice(index, 0, numel, end))

@@ -51,7 +51,8 @@ def seed_python(seed: int) -> None:
 @contextmanager
 def python_preserved() -> Iterator[None]:
     """Restore the states of `random` and NumPy afterwards."""
-    python, numpy = random.getstate(), np.random.get_state(legacy=False)
+    python = random.getstate()
+    numpy = np.random.get_state(legacy=False)
     try:
         yield
     finally:

@@ -95,7 +95,8 @@ def _named(
     ours: tuple[TensorSpec, ...] | tuple[BufferSpec, ...],
     theirs: tuple[TensorSpec, ...] | tuple[BufferSpec, ...],
 ) -> str | None:
-    expected, got = {t.name: t for t in ours}, {t.name: t for t in theirs}
+    expected = {t.name: t for t in ours}
+    got = {t.name: t for t in theirs}
     for name in expected:
         if name not in got:
             return f"{what} {name} is missing"
@@ -103,7 +104,8 @@ def _named(
         if name not in expected:
             return f"{what} {name} is unexpected"
         for field in tensor.__struct_fields__:
-            mine, other = getattr(expected[name], field), getattr(tensor, field)
+            mine = getattr(expected[name], field)
+            other = getattr(tensor, field)
             if mine != other:
                 return f"{what} {name} has {_field(field, other)}, not {_field(field, mine, short=True)}"
     for wanted, found in zip(expected, got, strict=True):
@@ -138,7 +140,8 @@ def _optimizer(name: str, ours: OptimizerSpec, theirs: OptimizerSpec) -> str | N
     for index, (mine, other) in enumerate(zip(ours.groups, theirs.groups, strict=True)):
         for key in [*mine, *(key for key in other if key not in mine)]:
             if key not in mine or key not in other or mine[key] != other[key]:
-                want, got = mine.get(key, "unset"), other.get(key, "unset")
+                want = mine.get(key, "unset")
+                got = other.get(key, "unset")
                 return f"{name}'s param group {index} has {key} = {got}, not {want}"
     if ours.elementwise != theirs.elementwise:
         return f"{name} is elementwise on only one side"

@@ -33,7 +33,8 @@ class FrozenDigests:
     def get(self, index: int) -> str:
         """Return the digest of the parameter's current values."""
         self._clear_if_same(index)
-        parameter, stamp = self._parameters[index], self._tracker.stamp(index)
+        parameter = self._parameters[index]
+        stamp = self._tracker.stamp(index)
         if parameter not in _cache or _cache[parameter][0] != stamp:
             _cache[parameter] = stamp, digest_of(parameter)
         return str(_cache[parameter][1])

@@ -20,7 +20,8 @@ class Placeholder:
     """The shape and dtype of an activation whose values the receiving stage does not need."""
 
     def __init__(self, shape: Iterable[int], dtype: torch.dtype) -> None:
-        self.shape, self.dtype = tuple(shape), dtype
+        self.shape = tuple(shape)
+        self.dtype = dtype
 
 
 def walk(tree: Any, *, by_key: bool = False, enters_objects: bool = False, depth: int = MAX_DEPTH) -> Iterator[Any]:

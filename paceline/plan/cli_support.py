@@ -19,7 +19,8 @@ def option(text: str, unit: type[Quantity] = Number, name: str | None = None) ->
     """Declare a flag that accepts any usual spelling of its choices, or a number with an optional `unit`."""
 
     def convert(kind: Any, tokens: Sequence[Token]) -> Any:
-        kind, value = get_args(kind)[0] if type(None) in get_args(kind) else kind, tokens[-1].value
+        kind = get_args(kind)[0] if type(None) in get_args(kind) else kind
+        value = tokens[-1].value
         try:
             if get_origin(kind) is Literal:
                 return choice("value", value, get_args(kind))

@@ -76,7 +76,9 @@ def best(
 
 
 def _by_cost(task: Task, pinned: Mapping[str, Any], accepts: Filter) -> Ranking:
-    cluster, tasks, results = task.cluster, dict[tuple[int, int], Task](), []
+    cluster = task.cluster
+    tasks = dict[tuple[int, int], Task]()
+    results = []
 
     def score(plan: Plan) -> float:
         return plan.seconds * paid_devices(plan, tasks[plan.devices, plan.batch].cluster)
@@ -85,7 +87,8 @@ def _by_cost(task: Task, pinned: Mapping[str, Any], accepts: Filter) -> Ranking:
         if devices == cluster.devices or not _is_ruled_out(pinned, devices):
             each = replace(task, cluster=subcluster(cluster, devices))
             tasks[devices, task.batch] = each
-            found, estimator = search(each, pinned, score=score), StepEstimator(each)
+            found = search(each, pinned, score=score)
+            estimator = StepEstimator(each)
             found.plans += [
                 replace(plan, pace=DEDICATED, time=estimator.step(plan.strategy, DEDICATED))
                 for plan in found.plans
@@ -126,7 +129,9 @@ def by_quality(quality: Quality, batch: int) -> Callable[[Plan], float]:
 
 
 def _by_quality(task: Task, pinned: Mapping[str, Any], quality: Quality, accepts: Filter) -> Ranking:
-    tasks, results, score = {}, [], by_quality(quality, task.batch)
+    tasks = {}
+    results = []
+    score = by_quality(quality, task.batch)
     for factor in BATCH_FACTORS:
         batch = round(task.batch * factor)
         if batch < 1 or batch != task.batch * factor:
@@ -160,7 +165,8 @@ def sort_with_ties[T](
     >>> sort_with_ties([300, 101, 100, 202, 200], float, 0.01, lambda item: -item)
     [101, 100, 202, 200, 300]
     """
-    left, ordered = sorted(items, key=score), []
+    left = sorted(items, key=score)
+    ordered = []
     while left:
         limit = score(left[0]) * (1 + within)
         tie = list(takewhile(lambda item: score(item) <= limit, left))  # noqa: B023
@@ -192,13 +198,15 @@ def server_hosts(plan: Plan, cluster: Cluster) -> int:
 
 def paid_devices(plan: Plan, cluster: Cluster) -> float:
     """Return the plan's devices plus its server hosts, in device prices."""
-    price, device = cluster.server_price_per_hour, cluster.device.price_per_hour
+    price = cluster.server_price_per_hour
+    device = cluster.device.price_per_hour
     each = SERVER_HOST_COST if price is None or not device else price / device
     return plan.devices + each * server_hosts(plan, cluster)
 
 
 def server_cost_note(plan: Plan, cluster: Cluster) -> str:
-    hosts, paid = server_hosts(plan, cluster), paid_devices(plan, cluster)
+    hosts = server_hosts(plan, cluster)
+    paid = paid_devices(plan, cluster)
     if not hosts:
         return ""
     said = "by their price" if cluster.server_price_per_hour is not None else f"assumed, {SERVER_HOST_COST:g} for each"

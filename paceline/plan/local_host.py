@@ -43,7 +43,8 @@ class LocalPlan:
     examples_per_s: float
 
     def __str__(self) -> str:
-        job, servers = self.job, self.job.servers
+        job = self.job
+        servers = self.job.servers
         placed = servers.placement if servers.placement == "colocated" else plural(job.shards, "server")
         placed = "all-reduce" if job.exchange.complete == "summed" else placed
         return f"{jobs.label(job.when)}, {plural(job.workers, 'worker')}, {placed}, overlap {job.overlap}"

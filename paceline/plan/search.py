@@ -103,7 +103,8 @@ def check_pinned(pinned: Mapping[str, Any], devices: int) -> None:
 
 def strategies(task: Task, pinned: Mapping[str, Any]) -> Iterator[Strategy]:
     """Yield candidate strategies. Tensor parallelism implies sequence parallelism, which saves memory for free."""
-    n, shape = task.cluster.devices, task.model.shape
+    n = task.cluster.devices
+    shape = task.model.shape
 
     def values(key: str, options: list[Any]) -> list[Any]:
         return [pinned[key]] if key in pinned else options
@@ -182,7 +183,8 @@ def search(
     """
     pinned = pinned or {}
     check_pinned(pinned, task.cluster.devices)
-    estimator, found = StepEstimator(task), SearchResult(keep=keep, score=score)
+    estimator = StepEstimator(task)
+    found = SearchResult(keep=keep, score=score)
     capacity = float(task.cluster.device.memory_bytes)
     too_large = f"more memory than {Bytes(capacity)}"
     pipelines: list[tuple[float, Plan]] = []
@@ -195,7 +197,8 @@ def search(
             continue
         use = memory_use(task, strategy)
         plan = Plan(strategy, estimator.step(strategy), use, task.batch, task.cluster.devices)
-        needed, reached = use.total, score(plan)
+        needed = use.total
+        reached = score(plan)
         if strategy.pipeline > 1 and strategy.schedule != "interleaved" and "layers" not in pinned:
             saved_s = estimator.unevenness_s(strategy) * strategy.micro_batches(task.batch)
             if saved_s:  # rebalancing may also shrink communication and the update
@@ -208,9 +211,11 @@ def search(
             continue
         found.drop(f"{too_large} on the {use.stage} stage", strategy)
         if reached < fastest:
-            found.too_large, fastest = plan, reached
+            found.too_large = plan
+            fastest = reached
         if needed < least:
-            found.smallest, least = plan, needed
+            found.smallest = plan
+            least = needed
     for at_best, plan in sorted(pipelines, key=lambda each: each[0]):
         if at_best >= found.limit:
             break

@@ -37,7 +37,8 @@ class SSP(Policy):
         if not state.waiting:
             return []
         limit = slowest(state) + self.slack
-        oldest, newest = next(iter(state.waiting)), next(reversed(state.waiting))
+        oldest = next(iter(state.waiting))
+        newest = next(reversed(state.waiting))
         if state.clocks[newest] > limit:  # then every waiting worker is at limit + 1
             return []
         if state.clocks[oldest] > limit:  # the slowest has not moved: release only the newest

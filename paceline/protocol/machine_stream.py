@@ -40,7 +40,8 @@ class MachineStream:
     def __init__(self, source: int, target: int) -> None:
         self.queued_bytes = 0
         self.received_parts = 0
-        self._source, self._target = source, target
+        self._source = source
+        self._target = target
         self._unsent: deque[Piece] = deque()
         self._sent: deque[Piece] = deque()
         self._acknowledged = self._sent_bytes = self._received = self._owed_bytes = 0
@@ -67,18 +68,22 @@ class MachineStream:
         """Send all unacknowledged segments again, because the route may have lost some."""
         self._unsent.extendleft(reversed(self._sent))
         self._sent.clear()
-        self._sent_bytes, self._owes_acknowledgement = 0, True
+        self._sent_bytes = 0
+        self._owes_acknowledgement = True
 
     def outgoing(self) -> Iterator[tuple[Segment, memoryview]]:
         """Yield the frames to transmit now. The driver may stop early, and gets the rest from its next call."""
         while self._unsent and self._sent_bytes < WINDOW_BYTES:
-            number, (topic, data, more) = self._acknowledged + len(self._sent), self._unsent.popleft()
+            number = self._acknowledged + len(self._sent)
+            topic, data, more = self._unsent.popleft()
             self._sent.append((topic, data, more))
             self._sent_bytes += len(data)
-            self._owes_acknowledgement, self._owed_bytes = False, 0
+            self._owes_acknowledgement = False
+            self._owed_bytes = 0
             yield Segment(self._source, self._target, self._received, number, topic, more), data
         if self._owes_acknowledgement or self._owed_bytes >= ACKNOWLEDGE_BYTES:
-            self._owes_acknowledgement, self._owed_bytes = False, 0
+            self._owes_acknowledgement = False
+            self._owed_bytes = 0
             yield Segment(self._source, self._target, self._received), memoryview(b"")
 
     def receive(self, segment: Segment, payload: memoryview) -> tuple[str, bytes] | None:
@@ -90,7 +95,8 @@ class MachineStream:
             size = len((self._sent or self._unsent)[0][1])
             self._sent_bytes -= size if self._sent else 0
             (self._sent or self._unsent).popleft()
-            self._acknowledged, self.queued_bytes = self._acknowledged + 1, self.queued_bytes - size
+            self._acknowledged += 1
+            self.queued_bytes -= size
         self._owed_bytes += len(payload)
         if segment.number != self._received:
             return None

@@ -126,7 +126,9 @@ def _schedule_report(shard: ShardState) -> list[Action]:
 
 def report(shard: ShardState) -> m.Staged:
     """Return and clear the unreported contributions."""
-    unreported, shard.unreported, shard.report_scheduled = shard.unreported, {}, False
+    unreported = shard.unreported
+    shard.unreported = {}
+    shard.report_scheduled = False
     return m.Staged(tuple(unreported.items()))
 
 
@@ -136,7 +138,8 @@ def handle_command(shard: ShardState, message: m.Message) -> list[Action]:
         case m.Update(version, terms, optimizer_index=optimizer_index, together=together):
             for key, _, _ in terms:
                 _settle(shard, key)
-            shard.versions[optimizer_index], shard.together = version, together
+            shard.versions[optimizer_index] = version
+            shard.together = together
             return [Execute(message), *_schedule_report(shard)]
         case m.FlushStaged():
             shard.together = 1

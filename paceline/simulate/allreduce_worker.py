@@ -48,7 +48,8 @@ class AllReduceWorker(SimWorker):
                 self._in_flight = None
                 return self._enter_group(group)
             case m.Release(step, version, optimizer_index=optimizer_index) if step < -1:
-                self._in_flight, self.arrived.versions[optimizer_index] = None, version
+                self._in_flight = None
+                self.arrived.versions[optimizer_index] = version
                 return self._drain_backlog()
             case _ if self._in_broadcast or (self._in_flight is not None and self._in_flight.step < 0):
                 self._backlog += (message,)
@@ -94,17 +95,20 @@ class AllReduceWorker(SimWorker):
         return [started, collective] if announce.step >= 0 else [collective]
 
     def _enter_group(self, group: m.Group) -> list[Action]:
-        self.group, self._in_broadcast = group, bool(group.new)
+        self.group = group
+        self._in_broadcast = bool(group.new)
         return [Collective(group, None)] if self._in_broadcast else self._retry()
 
     def _retry(self) -> list[Action]:
         """Repeat an interrupted all-reduce in the new group. The coordinator asks again if it needs zeros."""
-        announce, self._in_flight = self._in_flight, None
+        announce = self._in_flight
+        self._in_flight = None
         return self._reduce(announce) if announce is not None and announce.step >= 0 else self._drain_backlog()
 
     def _drain_backlog(self) -> list[Action]:
         out: list[Action] = []
         while self._backlog and not self._in_broadcast and self._in_flight is None:
-            first, self._backlog = self._backlog[0], self._backlog[1:]
+            first = self._backlog[0]
+            self._backlog = self._backlog[1:]
             out += self.receive(first)
         return out

@@ -122,7 +122,8 @@ class Driver:
 
     def _compressed_bytes(self, message: Frame, nbytes: int) -> int:
         """Estimate a payload's size after compression."""
-        up, down = isinstance(message, m.Push), isinstance(message, m.Weights) and message.difference
+        up = isinstance(message, m.Push)
+        down = isinstance(message, m.Weights) and message.difference
         codec = self._job.codec if up else self._job.codec_down if down else "none"
         if codec == "none":
             return nbytes
@@ -164,7 +165,8 @@ class Driver:
     # Servers ----------------------------------------------------------------------------------------------------------
 
     def _server_receive(self, index: int, source: SimWorker, message: m.Message) -> None:
-        rank, incarnation = source.rank, source.incarnation
+        rank = source.rank
+        incarnation = source.incarnation
         match message:
             case m.Push():
                 self._run_shard_actions(index, shards.push(self.shards[index], rank, incarnation, message))
@@ -203,7 +205,8 @@ class Driver:
 
     def _flush_outbox(self) -> None:
         """Send the coordinator's replies, once all simultaneous messages have been handled."""
-        outbox, self._outbox = self._outbox, {}
+        outbox = self._outbox
+        self._outbox = {}
         for target, messages in outbox.items():
             self._send(0, target, messages)
 
@@ -249,10 +252,14 @@ class Driver:
     def _start(self, rank: int) -> None:
         incarnation = self.workers[rank].incarnation + 1 if rank in self.workers else 0
         self._kill(rank)
-        kind, layout, late = SimWorker, self._layout, self._job.overlap == "full"
+        kind = SimWorker
+        layout = self._layout
+        late = self._job.overlap == "full"
         if self._job.exchange.complete == "summed":
-            kind, layout = AllReduceWorker, dataclasses.replace(layout, chunks=())
-        job, data = self._job, self._register.data
+            kind = AllReduceWorker
+            layout = dataclasses.replace(layout, chunks=())
+        job = self._job
+        data = self._register.data
         steps = -(-self._epochs * data.examples // max(1, data.batch * job.workers * job.accumulate))
         worker = kind(
             rank, incarnation, self._register, layout, self._epochs, job.accumulate, late, job.interval, steps
@@ -262,7 +269,8 @@ class Driver:
 
     def _add_worker(self, worker: SimWorker) -> None:
         self.workers[worker.rank] = worker
-        self.began_s[worker], self.busy_s[worker] = self.now_s, 0.0
+        self.began_s[worker] = self.now_s
+        self.busy_s[worker] = 0.0
         self._run_worker_actions(worker, worker.prepare())
 
     def _run_worker_actions(self, worker: SimWorker, actions: list[workers.Action]) -> None:
@@ -294,7 +302,8 @@ class Driver:
 
     def _start_collective(self, worker: SimWorker, collective: workers.Collective) -> None:
         optimizer_index = collective.optimizer_index
-        copies, members = optimizer_index is None, len(collective.group.members)
+        copies = optimizer_index is None
+        members = len(collective.group.members)
         chunks = self._layout.chunks if optimizer_index is None else self._layout.of_optimizer(optimizer_index)
         nbytes = sum(chunk.nbytes for chunk in chunks)
         seconds = collective_time_s(nbytes, members, self._bandwidth_bits_per_s, self._latency_s, copies)

@@ -87,7 +87,9 @@ class SimWorker:
         self._layout = layout
         self._epochs = epochs
         self._accumulate = accumulate
-        self._every, self._total_steps, self._batches = every, steps, 0
+        self._every = every
+        self._total_steps = steps
+        self._batches = 0
         self._late = late
         self._weights = self.protocol_class(self.protocol, lambda: register, self.arrived)
         self._pending_hellos = layout.shards
@@ -162,7 +164,8 @@ class SimWorker:
 
     def _epoch(self, order: m.EpochOrder) -> Coroutine[None]:
         """Run one epoch. If an exchange covers several batches, prefetch one to recognise the last."""
-        protocol, looks_ahead = self.protocol, self._accumulate * self._every.most > 1
+        protocol = self.protocol
+        looks_ahead = self._accumulate * self._every.most > 1
         window: list[m.Batch] = []
         batch = yield from protocol.next_batch(order)
         while not protocol.stopped:
@@ -225,7 +228,8 @@ class SimWorker:
             except StopIteration:
                 self.blocked_on = None
                 return actions
-            self.blocked_on, answer = command, None
+            self.blocked_on = command
+            answer = None
             match command:
                 case Compute():
                     return [*actions, command]

@@ -90,7 +90,8 @@ class ControlRounds:
     """
 
     def __init__(self, rank: int, size: int) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.machines = list(range(size))
         self.values: dict[int, Raw] = {}
         self._number = 0

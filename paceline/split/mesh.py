@@ -126,7 +126,8 @@ class RankMesh(ABC):
         self.closing_audits = ClosingAudits()
         self.backlog = Backlog()
         self.meetings = Meetings()
-        self.calls, self.last_call = 0, ""
+        self.calls = 0
+        self.last_call = ""
         """The number of control operations that this rank has started, and the name of the latest."""
 
     def index(self, dim: str, rank: int | None = None) -> int:
@@ -175,7 +176,8 @@ class RankMesh(ABC):
         self._control(name, None, ())
 
     def _control(self, name: str, value: Any, sources: Sequence[int]) -> list[msgspec.Raw]:
-        self.last_call, self.calls = name, self.calls + 1
+        self.last_call = name
+        self.calls += 1
         return self._exchange(name, value, sources)
 
     @abstractmethod

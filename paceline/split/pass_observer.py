@@ -17,7 +17,8 @@ ELEMENT_MEANS = {
     *(functional.huber_loss, functional.binary_cross_entropy, functional.binary_cross_entropy_with_logits),
     functional.kl_div,
 }
-SUMS, CLAMPS = {torch.sum, Tensor.sum}, {torch.clamp, Tensor.clamp, Tensor.clamp_min}
+SUMS = {torch.sum, Tensor.sum}
+CLAMPS = {torch.clamp, Tensor.clamp, Tensor.clamp_min}
 QUOTIENTS = {torch.div, Tensor.div, Tensor.div_, Tensor.__truediv__}
 PRODUCTS = {torch.mul, Tensor.mul, Tensor.mul_, Tensor.__mul__, Tensor.__rmul__}
 SIGNS = {torch.add: 1, Tensor.add: 1, Tensor.add_: 1, torch.sub: -1, Tensor.sub: -1, Tensor.sub_: -1}
@@ -103,7 +104,8 @@ class PassObserver(TorchFunctionMode):
         if kwargs.get("reduction") == "sum":
             return None
         if func in CLASS_LOSSES and not args[1].is_floating_point():
-            is_counted, weight = args[1] != kwargs["ignore_index"], kwargs["weight"]
+            is_counted = args[1] != kwargs["ignore_index"]
+            weight = kwargs["weight"]
             count: Tensor = is_counted.sum() if weight is None else weight[args[1][is_counted]].sum()
             return count
         is_weighted = kwargs.get("weight") is not None and func in (functional.mse_loss, functional.l1_loss)

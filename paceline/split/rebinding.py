@@ -82,7 +82,8 @@ def split_state(optimizer: Optimizer, shards: Mapping[int, ParameterShard]) -> N
     """
     for state in states(optimizer):
         for old in [key for key in state if id(key) in shards]:
-            shard, values = shards[id(old)], state.pop(old)
+            shard = shards[id(old)]
+            values = state.pop(old)
             if not (is_standard(optimizer) or shard.is_split):
                 is_dict = isinstance(values, dict)
                 state[old] = {key: _moved(shard, value) for key, value in values.items()} if is_dict else values

@@ -45,7 +45,8 @@ class Region:
         for low, high in ranges:
             offset = 0
             for start, stop in self.ranges[dim]:
-                first, last = max(start, start + low - offset), min(stop, start + high - offset)
+                first = max(start, start + low - offset)
+                last = min(stop, start + high - offset)
                 if first < last:
                     kept.append((first, last))
                 offset += stop - start

@@ -121,7 +121,8 @@ class TensorShard:
 
         `local` is shaped like `value`, as gradients and optimizer state are. None counts as zeros.
         """
-        mesh, dtype = self.mesh, dtype or self.dtype
+        mesh = self.mesh
+        dtype = dtype or self.dtype
         result = torch.empty(stop - start, dtype=dtype, device="cpu") if mesh.rank == to else None
         for rank, region, span in self._overlaps(self.primaries, start, stop, to):
             if rank == mesh.rank and local is not None:

@@ -71,7 +71,9 @@ class SplitModel:
     def __init__(
         self, model: nn.Module, optimizers: Sequence[Optimizer], mesh: RankMesh, job: Job, weight: Callable[[], float]
     ) -> None:
-        self.model, self.optimizers, self.mesh = model, optimizers, mesh
+        self.model = model
+        self.optimizers = optimizers
+        self.mesh = mesh
         self.averaging_buffers: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         _check_splittable(model)
         quantized.keep_formats(model)
@@ -148,7 +150,8 @@ class SplitModel:
             if tensor.group != FROZEN and tensor.name not in self._trained_dtypes and {tensor.dtype} != dtypes:
                 what = f"{tensor.name} was frozen as {tensor.dtype} when the model was split, and cannot be thawed"
                 raise ModelError(what, f"give all parameters one dtype before the first phase, or {OWN_RUN}")
-        self.optimizers, self.spec = optimizers, spec
+        self.optimizers = optimizers
+        self.spec = spec
 
     def shards_of(self, parameters: Iterable[Tensor]) -> list[ParameterShard]:
         """Return the shards of these parameters. Other tensors are skipped."""
@@ -188,7 +191,9 @@ class SplitModel:
     def _split(
         self, slots: list[Slot], dtypes: Mapping[str, torch.dtype], job: Job, weight: Callable[[], float]
     ) -> None:
-        model, mesh, parallel = self.model, self.mesh, self.mesh.parallel
+        model = self.model
+        mesh = self.mesh
+        parallel = self.mesh.parallel
         blocks = {name: block for each in find_block_lists(model, parallel.blocks) for name, block in each.items()}
         self._tensor_splits = {}
         if parallel.tensor < mesh.size or isinstance(mesh, LinkMesh):
@@ -257,7 +262,8 @@ class SplitModel:
         return self.shared is None or self.mesh.index("pipeline", rank) in self.shared.placement.holders(name)
 
     def _regions(self, tensor: TensorSpec | BufferSpec | TensorShard) -> tuple[Region | None, ...]:
-        mesh, regions = self.mesh, []
+        mesh = self.mesh
+        regions = []
         for rank in range(mesh.size):
             region = Region.whole(tensor.shape)
             if split := self._tensor_splits.get(tensor.name):

@@ -35,7 +35,9 @@ class WholeStateDicts:
     """Hooks every module, so that submodules and wrappers work too. `shards` has all names of tied tensors."""
 
     def __init__(self, model: nn.Module, shards: Shards, mesh: RankMesh, spares: SpareWeights | None) -> None:
-        self._shards, self._mesh, self._spares = shards, mesh, spares
+        self._shards = shards
+        self._mesh = mesh
+        self._spares = spares
         self._stream: StateStream | None = None
         self._latest: dict[TensorShard, tuple[str, weakref.ref[Tensor]]] = {}
         for path, module in model.named_modules():
@@ -100,7 +102,8 @@ class WholeStateDicts:
             raise ModelError(what, "leave `assign` out, or load before prepare()")
         errors: list[str] = rest[-1]
         for attribute, shard in own.items():
-            key, current = prefix + attribute, getattr(module, attribute)
+            key = prefix + attribute
+            current = getattr(module, attribute)
             if not isinstance(whole := state.get(key), Tensor) or whole is current or _is_open(shard):
                 continue
             if whole.shape == shard.shape:
@@ -156,7 +159,8 @@ def _is_open(shard: TensorShard) -> bool:
 
 def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
     """Like `gather_whole` for a pipeline between hosts. It sends a tensor only to ranks that lack its values."""
-    mesh, holder = shard.mesh, shard.holders[0]
+    mesh = shard.mesh
+    holder = shard.holders[0]
     call = f"state_dict() of {shard.name}"
     known = set() if shard.is_replicated else spares.compare(call, [(shard.name, shard.value, holder)])[0]
     has_spare = shard.is_frozen and spares.equals(shard.name, shard.value) if shard.is_held else mesh.rank in known
@@ -177,7 +181,9 @@ def share_whole(shard: TensorShard, spares: SpareWeights) -> Tensor:
 
 def gather_whole(shard: TensorShard) -> Tensor:
     """Return a CPU copy of the whole tensor on every rank. The ranks of a host map one file, copy-on-write."""
-    mesh, call, size_bytes = shard.mesh, f"state_dict() of {shard.name}", shard.nbytes
+    mesh = shard.mesh
+    call = f"state_dict() of {shard.name}"
+    size_bytes = shard.nbytes
     local = shard.value if shard.is_held else None
     whole = None
     if size_bytes < MIN_FILE_BYTES:

@@ -37,8 +37,11 @@ class StateStream:
         gather: Callable[[TensorShard], Tensor],
         keeps_spares: bool,
     ) -> None:
-        self._shards, self._mesh, self._spares = shards, mesh, spares
-        self._gather, self._keeps_spares = gather, keeps_spares
+        self._shards = shards
+        self._mesh = mesh
+        self._spares = spares
+        self._gather = gather
+        self._keeps_spares = keeps_spares
         self._entries: dict[TensorShard, Tensor] = {}
         self._gathered: dict[TensorShard, Tensor] = {}
         self._arrived: dict[TensorShard, Tensor] = {}
@@ -106,7 +109,8 @@ class StateStream:
         return shards
 
     def _transfer(self, shards: Sequence[TensorShard]) -> None:
-        spares, is_leader = self._spares, self._mesh.is_leader
+        spares = self._spares
+        is_leader = self._mesh.is_leader
         known = spares.on_leader(REQUEST, shards) if spares is not None else set()
         for shard in shards:
             if spares is not None and shard in known:

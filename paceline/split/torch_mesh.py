@@ -119,7 +119,8 @@ class TorchMesh(RankMesh):
         return [calls[source][1] for source in sources]
 
     def _gather_bytes(self, data: bytes, size: int) -> list[bytearray]:
-        buffers, group = [bytearray(data.ljust(size, b"\0")) for _ in range(self.size)], self.control_group
+        buffers = [bytearray(data.ljust(size, b"\0")) for _ in range(self.size)]
+        group = self.control_group
         with torch.inference_mode(False):  # Gloo's threads cannot write to inference tensors.
             tensors = [torch.frombuffer(each, dtype=torch.uint8) for each in buffers]
             if self.size > MAX_DIRECT_RANKS:

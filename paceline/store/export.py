@@ -42,12 +42,14 @@ def export(run: Path, out: Path) -> str:
     undo_killed(run)
     final = run / "model.safetensors"
     if final.exists():
-        weights, which = _final_weights(run), "the final weights"
+        weights = _final_weights(run)
+        which = "the final weights"
         started = replay(run / "events" / "server-0.jsonl", ev.TrainingStage)
         training_phase = max((event.index for event in started), default=0)
     else:
         checkpoint = checkpoint_folder.resumable(run)
-        weights, which = _weights(checkpoint), f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
+        weights = _weights(checkpoint)
+        which = f"the checkpoint of update {sum(checkpoint.manifest.versions)}"
         if not checkpoint.workers:
             which += ", with the prefixes of wrappers and one name for tied tensors, because it has no worker's state"
         training_phase = checkpoint.manifest.training_stage
@@ -93,7 +95,8 @@ def _final_weights(run: Path) -> dict[str, Any]:
 
 
 def _weights(checkpoint: checkpoint_folder.Checkpoint) -> dict[str, Any]:
-    saved, spec = SavedModel(checkpoint.model_files), checkpoint.manifest.spec
+    saved = SavedModel(checkpoint.model_files)
+    spec = checkpoint.manifest.spec
     specs: list[TensorSpec | BufferSpec] = [*spec.tensors, *spec.buffers]
 
     def read(each: TensorSpec | BufferSpec) -> Tensor:

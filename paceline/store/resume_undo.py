@@ -17,9 +17,12 @@ from paceline.store import folder_lock
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.utils.atomic_files import link
 
-BEFORE, UNFINISHED = "before-resume", "before-resume.part"
+BEFORE = "before-resume"
+UNFINISHED = "before-resume.part"
 
-WEIGHTS, CHECKPOINTS, CREDENTIALS = "model.safetensors", "cuts", "credentials"
+WEIGHTS = "model.safetensors"
+CHECKPOINTS = "cuts"
+CREDENTIALS = "credentials"
 
 LEFT_ALONE = (BEFORE, UNFINISHED, folder_lock.FILE, "log", "kept-files", "trackers", "tensorboard", "wandb")
 """The logs say why the resume has failed, trackers have seen it, and the program puts its own files back."""

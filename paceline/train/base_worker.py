@@ -351,7 +351,8 @@ class BaseWorker(ABC):
             `with worker.whole_parameters(model.head):`
         """
         model = self._prepared_model("whole_parameters")
-        known, parameters = set(model.parameters()), list[torch.Tensor]()
+        known = set(model.parameters())
+        parameters = list[torch.Tensor]()
         for part in parts or (model,):
             is_group = isinstance(part, Iterable) and not isinstance(part, torch.Tensor)
             members: Any = part.parameters() if isinstance(part, nn.Module) else part if is_group else [part]

@@ -43,7 +43,9 @@ class LibraryLoop:
         cleanup: Is closed when the worker leaves.
     """
 
-    rank, world, round = 0, 1, 0
+    rank = 0
+    world = 1
+    round = 0
 
     def __init__(self, cleanup: ExitStack) -> None:
         self.cleanup = cleanup
@@ -146,10 +148,15 @@ class RunLoop(LibraryLoop):
 
     def __init__(self, context: WorkerContext, stepper: Stepper, rank: int, world: int) -> None:
         super().__init__(context.cleanup)
-        self.rank, self.world = rank, world
-        self.state, self.loops = context.state, context.loops
-        self._in_flight, self._stepper, self._progress = context.in_flight, stepper, context.progress
-        self._context, context.in_lockstep = context, True
+        self.rank = rank
+        self.world = world
+        self.state = context.state
+        self.loops = context.loops
+        self._in_flight = context.in_flight
+        self._stepper = stepper
+        self._progress = context.progress
+        self._context = context
+        context.in_lockstep = True
 
     def begin_pass(self) -> bool:
         if self._in_flight.stopped:

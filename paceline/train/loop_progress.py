@@ -29,7 +29,8 @@ class LoopProgress:
         self._batch = Position("epoch", epoch + 1, 0, share and round(min(share, 1.0), 7), is_common)
 
     def expect(self, steps: int) -> None:
-        self.stated_steps, self._has_stepped = steps, False
+        self.stated_steps = steps
+        self._has_stepped = False
 
     def epochs(self, epochs: range) -> Iterator[int]:
         """Yield the iterations of `worker.epochs`. A loop within another counted loop says nothing about the run."""
@@ -38,7 +39,9 @@ class LoopProgress:
             return
         try:
             for number, epoch in enumerate(epochs, 1):
-                self._epoch, self._batch, self._share = (number, len(epochs)), None, 0.0
+                self._epoch = (number, len(epochs))
+                self._batch = None
+                self._share = 0.0
                 yield epoch
         finally:
             self._epoch = None

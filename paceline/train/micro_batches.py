@@ -22,7 +22,9 @@ class BatchLoss:
         if not callable(loss_fn):
             what = f"worker.backward() got a {type(loss_fn).__name__} in place of a function"
             raise ScriptError(what, "pass a function from a batch to its loss, or call loss.backward()")
-        self.loss_fn, self.batch, self.rows = loss_fn, batch, micro_batches.count_rows(batch)
+        self.loss_fn = loss_fn
+        self.batch = batch
+        self.rows = micro_batches.count_rows(batch)
         self.count: Callable[[Any], Any] | None = weight if callable(weight) else None
         self.total = None if weight is None else float(weight(batch) if callable(weight) else weight)
         self.scale: Callable[[Tensor], Tensor] = (lambda loss: loss) if scaler is None else scaler.scale
@@ -41,7 +43,8 @@ class BatchLoss:
         if parts == 1:
             return self._backward(self.batch, 1.0)
         batch = trees.detach(self.batch)  # a graph that has produced the batch can be traversed only once
-        batched, ranges = micro_batches.batched_leaves(batch), micro_batches.divide(self.rows, parts)
+        batched = micro_batches.batched_leaves(batch)
+        ranges = micro_batches.divide(self.rows, parts)
         weights = [self._weigh(micro_batches.take_rows(batch, batched, rows)) for rows in ranges]
         heaviest = ranges[weights.index(max(weights))]  # stands in for a mean over no tokens, which is NaN
         losses = [

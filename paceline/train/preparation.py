@@ -60,7 +60,8 @@ from paceline.utils.torch_private import STEP_PRE_HOOKS
 
 def apply_batch_size(context: WorkerContext, loader: Any) -> Any:
     """Return the loader with the job's `batch_size`, and log the size in use."""
-    loader, context.has_batch_size = resized(loader, context.job.batch_size), True
+    loader = resized(loader, context.job.batch_size)
+    context.has_batch_size = True
     context.log.write("loader", batch_size=batch_size_of(loader))
     return loader
 
@@ -74,7 +75,10 @@ class Preparation:
         earlier = [each for each in objects if isinstance(each, PreparedOptimizer)]
         self._wrappers = {id(PreparedOptimizer.unwrap(each)): each for each in earlier}
         objects = [unwrap_loader(PreparedScheduler.unwrap(PreparedOptimizer.unwrap(each))) for each in objects]
-        self._context, self._stepper, self._objects, self._shard = context, stepper, objects, shard
+        self._context = context
+        self._stepper = stepper
+        self._objects = objects
+        self._shard = shard
         self._models = [each for each in objects if isinstance(each, nn.Module)]
         self._optimizers = [each for each in objects if is_optimizer(each)]
         loaders = [each for each in objects if not (isinstance(each, nn.Module | LRScheduler) or is_optimizer(each))]
@@ -115,7 +119,8 @@ class Preparation:
         return Window(parameters, tables)
 
     def _make_source(self) -> BatchSource:
-        context, job = self._context, self._context.job
+        context = self._context
+        job = self._context.job
         loader = apply_batch_size(context, self._loader)
         source = make_source(loader, self._shard, context.rank, job.workers, job.seed, context.client, self._slice)
         source.on_sampler_ignored = functools.partial(reject_undivided, loader, job.max_workers * self._slice.ranks)
@@ -129,7 +134,8 @@ class Preparation:
 
     def _describe_setup(self) -> None:
         """Take the data's fingerprint if anything will be compared with it, and tell the client what to register."""
-        context, job = self._context, self._context.job
+        context = self._context
+        job = self._context.job
         has_peers = job.on_mismatch != "ignore" and job.max_workers * job.parallel.ranks > 1
         is_shared = has_peers and self._shares_data()
         is_saved = any(job.saves) or context.state.replay.position is not None
@@ -164,7 +170,10 @@ class Preparation:
             self._context.state.checkpointer.protect_own_data()
         self._context.client.devices = self._describe_devices()
         self._set_up_model()
-        context, stepper, model, optimizers = self._context, self._stepper, self._model, self._optimizers
+        context = self._context
+        stepper = self._stepper
+        model = self._model
+        optimizers = self._optimizers
         data = self._source.spec if self._source is not None else m.DataSpec(in_lockstep=context.in_lockstep)
         exchange = context.exchange = context.exchange.for_optimizers(model, optimizers)
         is_independent = exchange.optimizer_home == "independent"
@@ -172,14 +181,17 @@ class Preparation:
         context.state.attach(exchange, model, optimizers, self._loader, stepper, context.job)
         with following_weights(optimizers if is_independent else ()):
             result = exchange.join(model, optimizers, data, context.in_flight.weigher.expected_weight)
-        context.model, context.in_flight.stopped = model, result.stop
+        context.model = model
+        context.in_flight.stopped = result.stop
         if isinstance(self._source, DispatchedSource):
             self._source.rounds = result.rounds
             self._source.workers = context.job.workers
         if not context.state.is_replaying:
             self._enter(result)
 
-        spec, named, embeddings = exchange.spec, dict(model.named_parameters()), find_embeddings(model)
+        spec = exchange.spec
+        named = dict(model.named_parameters())
+        embeddings = find_embeddings(model)
         for optimizer_index in range(len(optimizers)):
             trained = {
                 t.name: named[t.name]
@@ -257,7 +269,10 @@ class Preparation:
         return PreparedOptimizer(optimizer)
 
     def _wrap_loader(self, source: BatchSource) -> PreparedLoader:
-        context, stepper, job, state = self._context, self._stepper, self._context.job, self._context.state
+        context = self._context
+        stepper = self._stepper
+        job = self._context.job
+        state = self._context.state
         context.loader = EpochIterator(
             source,
             context.client,
@@ -268,7 +283,8 @@ class Preparation:
             worker_state=state,
             collectives=ScriptCollectives(job, list(self._model.parameters())),
         )
-        context.loops.loader, context.loader.loop_position = context.loader, context.loops.position
+        context.loops.loader = context.loader
+        context.loader.loop_position = context.loops.position
         context.loader.on_progress = context.progress.on_batch
         context.loader.on_pass = context.loops.on_pass
         context.loader.keeps_scores = bool(job.command)
@@ -289,7 +305,9 @@ class Preparation:
 
     def _add_hooks(self, prepared: Sequence[PreparedOptimizer]) -> None:
         """Connect the model to the patches and checks until the training phase ends."""
-        stepper, job, cleanup = self._stepper, self._context.job, self._context.phase_cleanup
+        stepper = self._stepper
+        job = self._context.job
+        cleanup = self._context.phase_cleanup
         cleanup.enter_context(guards.watching(self._model))
         if stepper.scaler is not None:
             cleanup.enter_context(loss_scaling.scaling(stepper.scaler))
@@ -324,7 +342,8 @@ def _guard_resume(context: WorkerContext, fingerprint: DataFingerprint) -> None:
 
     Call this at the end of `prepare`.
     """
-    job, state = context.job, context.state
+    job = context.job
+    state = context.state
 
     def is_protected(path: str, is_text: bool) -> bool:
         loader = context.loops.loader

@@ -20,7 +20,8 @@ def states(with_devices: bool = True) -> States:
     The accelerators' states start with the current one's, because a resumed worker may get another accelerator.
     """
     with RNG_LOCK:
-        numpy, python = np.random.get_state(legacy=False), random.getstate()
+        numpy = np.random.get_state(legacy=False)
+        python = random.getstate()
         found = {"torch": torch.get_rng_state(), "numpy": numpy, "python": python}
         if with_devices and (devices := accelerator_module()) is not None:
             found["devices_from_current"] = [devices.get_rng_state(index) for index in _from_current(devices)]
@@ -72,7 +73,8 @@ def _restore_device(devices: Any, index: int, state: torch.Tensor) -> None:
 
 
 def _from_current(devices: Any) -> list[int]:
-    count, current = devices.device_count(), getattr(devices, "current_device", int)()  # MPS has no such function.
+    count = devices.device_count()
+    current = getattr(devices, "current_device", int)()  # MPS has no such function.
     return [(current + offset) % count for offset in range(count)]
 
 

@@ -39,7 +39,10 @@ class SchedulerPace(threading.local):
 
     def reset(self, epoch: int = 0, share: int = 0, read: int = 0) -> None:
         """Start counting after `read` batches of an epoch. Without a `share`, schedulers are not paced."""
-        self.epoch, self.share, self.batches, self.position = epoch, share, read, float(min(read, share))
+        self.epoch = epoch
+        self.share = share
+        self.batches = read
+        self.position = float(min(read, share))
         self.seen = 0  # the batches for which calls were counted
         self._is_muted = False
         self.on_step()
@@ -65,11 +68,13 @@ class SchedulerPace(threading.local):
 
     def retract(self) -> None:
         """Forget the batches of a discarded step, which come again, and ignore scheduler calls until they do."""
-        (self.batches, self.seen, self.position), self._is_muted = self._at_step, True
+        self.batches, self.seen, self.position = self._at_step
+        self._is_muted = True
 
     @contextlib.contextmanager
     def bypassed(self) -> Iterator[None]:
-        before, self._is_bypassed = self._is_bypassed, True
+        before = self._is_bypassed
+        self._is_bypassed = True
         try:
             yield
         finally:
@@ -101,7 +106,8 @@ class SchedulerPace(threading.local):
 
     def finish_epoch(self) -> None:
         """Add the steps for the rest of this worker's share."""
-        missing, self.position = self.share - self.batches, self.share
+        missing = self.share - self.batches
+        self.position = self.share
         if self.share and missing:
             self.was_uneven = True
             self.on_uneven_epoch()
@@ -138,7 +144,9 @@ class SchedulerPace(threading.local):
     def load_state_dict(self, state: Mapping[str, Any], objects: Mapping[str, Any]) -> None:
         """Continue another process's counts. If the share has changed, continue at the same fraction of the epoch."""
         self._counts.update({objects[name]: Counts(*each) for name, each in state["counts"].items() if name in objects})
-        self.batches, self.seen, self.position = state["batches"], state["seen"], state["position"]
+        self.batches = state["batches"]
+        self.seen = state["seen"]
+        self.position = state["position"]
         self.on_step()
         if state["share"] and state["share"] != self.share:
             for counts in self._counts.values():

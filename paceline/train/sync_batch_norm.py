@@ -73,7 +73,9 @@ class SharedStatistics:
     def __init__(
         self, context: WorkerContext, shares_steps: Callable[[], bool], loss_scale: Callable[[], float]
     ) -> None:
-        self._context, self._shares_steps, self._loss_scale = context, shares_steps, loss_scale
+        self._context = context
+        self._shares_steps = shares_steps
+        self._loss_scale = loss_scale
         self.is_enabled = True
         self._layers: list[nn.SyncBatchNorm] = []
         self._can_share = False
@@ -93,8 +95,10 @@ class SharedStatistics:
 
     def watch(self, model: nn.Module) -> None:
         """Wrap the model's layers, before `recompute` or `precision` wraps them."""
-        context, job = self._context, self._context.job
-        self._layers, is_split = sync_layers(model), job.parallel.ranks > 1
+        context = self._context
+        job = self._context.job
+        self._layers = sync_layers(model)
+        is_split = job.parallel.ranks > 1
         self._can_share = job.max_workers > 1 and job.when.in_step and not is_split
         self._warning = "" if job.max_workers == 1 else SPLIT if is_split else NOT_IN_STEP
         cleanup = context.cleanup if is_split else context.phase_cleanup
@@ -117,7 +121,8 @@ class SharedStatistics:
     def is_shared(self, index: int) -> bool:
         """Note a call of a layer in training mode, and return whether it should meet those of the other workers."""
         self._trained.add(index)
-        context, loader = self._context, self._context.loader
+        context = self._context
+        loader = self._context.loader
         if loader is not None:
             has_batch = loader.is_iterating and not loader.is_evaluating
         else:
@@ -185,7 +190,8 @@ class SharedStatistics:
 
     def on_weight(self, weight: float) -> None:
         """Record the weight with which the last backward passes enter the average."""
-        assumed, self._assumed = self._assumed, {}
+        assumed = self._assumed
+        self._assumed = {}
         self._corrections |= {name: weight / each for name, each in assumed.items() if weight}
 
     def before_step(self) -> None:
@@ -196,7 +202,8 @@ class SharedStatistics:
             self._warn(self._warning if any(layer.training for layer in self._layers) else "")
             return
         running = [[index, *found] for index in sorted(self._trained) if (found := _running(self._layers, index))]
-        own, self._corrections = self._corrections, {}
+        own = self._corrections
+        self._corrections = {}
         self._trained.clear()
         for corrections, statistics in self._meet(OPTIMIZER_STEP, (STEP,), [own, running]).values():
             if not all(math.isclose(own[name], corrections[name], rel_tol=1e-6) for name in own.keys() & corrections):
@@ -231,7 +238,8 @@ class _Forward(ForwardWrapper):
 
     def __init__(self, layer: nn.Module, shared: SharedStatistics | None = None, index: int = 0) -> None:
         super().__init__(layer)
-        self._shared, self._index = shared, index
+        self._shared = shared
+        self._index = index
 
     def remove(self) -> None:
         if vars(self.module).get("forward") is self:
@@ -270,7 +278,8 @@ class _BackToTraining(TorchFunctionMode):
         layer = self._layer
         if func is not functional.batch_norm or layer.training:
             return func(*args, **(kwargs or {}))
-        layer.training, momentum = True, kwargs["momentum"]
+        layer.training = True
+        momentum = kwargs["momentum"]
         if layer.track_running_stats:
             layer.num_batches_tracked.add_(1)
             momentum = 1 / int(layer.num_batches_tracked) if layer.momentum is None else momentum

@@ -25,7 +25,8 @@ def end_phase(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
     """
     _check_supported(context, stepper)
     context.state.replay.check_resumed()
-    exchange, client = context.exchange, context.client
+    exchange = context.exchange
+    client = context.client
     stepper.end_epoch()
     stepper.checks.finish_recording()
     exchange.wait()
@@ -46,7 +47,8 @@ def end_phase(context: WorkerContext, stepper: Stepper, optimizers: Sequence[Pre
     stepper.begin_phase()
     if context.loader is not None:
         context.loader = context.loops.loader = None
-    context.model, context.earlier_updates = None, context.earlier_updates + updates
+    context.model = None
+    context.earlier_updates += updates
 
 
 def _barrier(context: WorkerContext, has_loaded: bool) -> int:

@@ -29,8 +29,11 @@ class WeightAverage:
         if decay is not None and not (isinstance(decay, int | float) and 0 <= decay <= 1):
             raise ModelError(f"average_weights(decay={decay!r})", "give a number from 0 to 1, or None for the mean")
         refuse_embeddings(model, "average_weights()", "use torch.nn.Embedding")
-        self.decay, self.count, self.is_applied = decay, 0, False
-        self._model, self._wait = model, wait
+        self.decay = decay
+        self.count = 0
+        self.is_applied = False
+        self._model = model
+        self._wait = wait
         self._parameters = dict(model.named_parameters())
         first = {id(parameter): name for name, parameter in self._parameters.items()}
         self._names = {name: first[id(each)] for name, each in model.named_parameters(remove_duplicate=False)}

@@ -84,7 +84,9 @@ class Worker(BaseWorker):
     _stepper_class = Stepper
 
     if not TYPE_CHECKING:
-        rank, data_rank, seed = _Identity(), _Identity(), _Identity()
+        rank = _Identity()
+        data_rank = _Identity()
+        seed = _Identity()
 
     def __init__(
         self,
@@ -194,7 +196,8 @@ class Worker(BaseWorker):
 
     def epochs(self, *bounds: int) -> Iterator[int]:
         self._stepper.expected.epochs = len(range(*bounds))
-        context, loops = self._context, self._context.loops
+        context = self._context
+        loops = self._context.loops
         for epoch in context.progress.epochs(range(*bounds)):
             if self._has_loop_ended():
                 break
@@ -210,7 +213,8 @@ class Worker(BaseWorker):
 
     def steps(self, *bounds: int) -> Iterator[int]:
         self._context.prepared_model("steps")
-        steps, stepper = range(*bounds), self._stepper
+        steps = range(*bounds)
+        stepper = self._stepper
         if self._context.loader is not None:
             self._context.loader.paces_schedulers = False  # every worker makes the same number of steps
         if not stepper.expected.steps:
@@ -251,7 +255,8 @@ class Worker(BaseWorker):
         self._stepper.clipper.by_value(parameters, clip_value)
 
     def average_gradients(self) -> None:
-        model, stepper = self._prepared_model("average_gradients"), self._stepper
+        model = self._prepared_model("average_gradients")
+        stepper = self._stepper
         if stepper.is_in_accumulate or any(window.tables for window in stepper.windows):
             what = "average_gradients() cannot reach the gradients of worker.accumulate() or of sparse tables"
             raise ModelError(what, "accumulate in .grad, and call it before the step; use nn.Embedding")

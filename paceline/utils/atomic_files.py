@@ -82,7 +82,8 @@ def read_private(path: Path, what: str) -> str:
     """Read a small secret, which errors call `what`. Raises JobError if it is missing, empty or not private."""
     try:
         with path.open("rb") as file:
-            mode, data = os.fstat(file.fileno()).st_mode, file.read(MAX_PRIVATE_BYTES)
+            mode = os.fstat(file.fileno()).st_mode
+            data = file.read(MAX_PRIVATE_BYTES)
         text = data.decode(json.detect_encoding(data)).strip()  # Editors and PowerShell add a mark, or write UTF-16.
     except (OSError, UnicodeError) as error:
         raise JobError(f"cannot read {what} in {str(path)!r}: {error}", f"give the file that holds {what}") from None

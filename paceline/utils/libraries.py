@@ -64,7 +64,8 @@ class Library:
 
     @property
     def fix(self) -> str:
-        (major, minor), (last_major, last_minor) = self.oldest, self.newest
+        major, minor = self.oldest
+        last_major, last_minor = self.newest
         requirement = f"{self.name}>={major}.{minor},<{last_major}.{last_minor + 1}"
         return f"paceline is tested with {self.name} {self.tested}: pip install '{requirement}'"
 

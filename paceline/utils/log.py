@@ -62,7 +62,9 @@ class TransferProgress:
     INTERVAL_S = 5.0
 
     def __init__(self, what: str, total_bytes: int) -> None:
-        self._what, self._total_bytes, self._done_bytes = what, total_bytes, 0
+        self._what = what
+        self._total_bytes = total_bytes
+        self._done_bytes = 0
         self._began_s = self._shown_s = time.monotonic()
 
     def reach(self, position: int, is_shown: bool = True) -> None:
@@ -71,9 +73,12 @@ class TransferProgress:
 
     def advance(self, nbytes: int, is_shown: bool = True) -> None:
         """Count more bytes."""
-        self._done_bytes, now_s = self._done_bytes + nbytes, time.monotonic()
+        self._done_bytes += nbytes
+        now_s = time.monotonic()
         if is_shown and now_s - self._shown_s >= self.INTERVAL_S and self._done_bytes:
-            self._shown_s, done, total = now_s, self._done_bytes / 1e6, self._total_bytes / 1e6
+            self._shown_s = now_s
+            done = self._done_bytes / 1e6
+            total = self._total_bytes / 1e6
             left_s = (now_s - self._began_s) * (total - done) / done
             _logger.info("%s: %.0f of %.0f MB, about %.0f s left", self._what, done, total, left_s)
 

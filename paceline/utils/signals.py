@@ -92,7 +92,8 @@ class EventQueue[Event]:
                 with contextlib.suppress(KeyboardInterrupt):
                     previous(number, frame)
                     return
-            since_s, self._waiting_since_s = self._waiting_since_s, self._waiting_since_s or time.monotonic()
+            since_s = self._waiting_since_s
+            self._waiting_since_s = self._waiting_since_s or time.monotonic()
             if may_interrupt and since_s is not None and time.monotonic() - since_s >= BLOCKED_S:
                 raise Blocked
             self.put(event)
@@ -165,7 +166,9 @@ class _Handler:
         on_wakeup: Callable[[str], object] = lambda _: None,
         is_over: Callable[[], bool] | None = None,
     ) -> None:
-        self.on_signal, self.on_wakeup, self.is_over = on_signal, on_wakeup, is_over
+        self.on_signal = on_signal
+        self.on_wakeup = on_wakeup
+        self.is_over = is_over
         self.previous: Any = signal.SIG_DFL
         self._owner = os.getpid()
 
@@ -225,7 +228,8 @@ class _WakeupPipe:
             self._ends = os.pipe()
             os.set_blocking(self._ends[1], False)
             threading.Thread(target=self._read, args=self._ends[:1], name="paceline-signals", daemon=True).start()
-        ends, self._users = self._ends, self._users + 1
+        ends = self._ends
+        self._users += 1
         self._replace(-1, ends[1])
         try:
             yield
@@ -262,7 +266,8 @@ class _WakeupPipe:
 
     def _forget(self) -> None:
         if (ends := self._ends) is not None:
-            self._ends, self._users = None, 0
+            self._ends = None
+            self._users = 0
             self._replace(ends[1], -1)
             for end in ends:
                 os.close(end)

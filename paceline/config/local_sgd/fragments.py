@@ -10,9 +10,13 @@ def balanced(sizes: Sequence[int], count: int) -> list[range]:
     [range(0, 1), range(1, 4), range(4, 5)]
     """
     count = min(count, len(sizes))
-    parts, start, left = [], 0, sum(sizes)
+    parts = []
+    start = 0
+    left = sum(sizes)
     for part in range(count, 0, -1):
-        goal, size, stop = left / part, 0, start
+        goal = left / part
+        size = 0
+        stop = start
         while stop < len(sizes) - part + 1 and (stop == start or size + sizes[stop] / 2 <= goal):
             size += sizes[stop]
             stop += 1

@@ -31,7 +31,8 @@ class Every:
         """Raises JobError."""
         text = GROWING if value == "auto" else str(value)
         found = [PHASE.fullmatch(part.strip()) for part in text.split(",")]
-        phases, units = [], set()
+        phases = []
+        units = set()
         for place, match in enumerate(found):
             if match is None or (place > 0) != (match[2] is not None) or int(match[1]) < 1:
                 raise JobError(f"every = {value!r}", FIX)

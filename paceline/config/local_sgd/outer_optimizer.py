@@ -73,7 +73,8 @@ class Outer:
             if not equals:
                 if place >= len(places):
                     raise JobError(f"outer = {text!r}", FIX)
-                key, value = places[place], word
+                key = places[place]
+                value = word
             try:
                 settings[key.strip()] = WORDS[value.strip()] if value.strip() in WORDS else float(value)
             except ValueError:

@@ -129,7 +129,8 @@ def parse(text: str) -> Algorithm:
     if (kind := canonical(kind, REGISTRY)) not in REGISTRY:
         raise JobError(f"algorithm = {text!r}", nearest(kind, list(REGISTRY)))
     cls: type = REGISTRY[kind]
-    types, given = field_types(cls), {}
+    types = field_types(cls)
+    given = {}
     positional = iter(types)
     for word in rest.split(",") if rest.strip() else ():
         key, equals, value = word.rpartition("=")

@@ -31,7 +31,8 @@ class Scaffold(FedAvg):
         scratch = local.scratch
         for name, gradient in local.gradients(optimizer):
             if name not in scratch:
-                scratch[name], scratch[f"steps/{name}"] = _zeros(gradient), torch.zeros((), device="cpu")
+                scratch[name] = _zeros(gradient)
+                scratch[f"steps/{name}"] = torch.zeros((), device="cpu")
                 mean = local.received.get(name, torch.zeros((), device="cpu"))
                 if gradient.is_complex() and name in local.received:
                     mean = torch.view_as_complex(mean.clone())
@@ -46,7 +47,8 @@ class Scaffold(FedAvg):
             old = new = _variate(local, name)
             if name in local.scratch:
                 new = local.scratch[name].cpu() / local.scratch[f"steps/{name}"]
-            local.state[name], changes[name] = new, new - old
+            local.state[name] = new
+            changes[name] = new - old
         if RESETS in local.received:
             local.state[RESETS] = local.received[RESETS].clone()
         return changes

@@ -38,14 +38,16 @@ def verify(script: ListedScript) -> dict[Path, bytes]:
 
 def load(script: ListedScript, sources: dict[Path, bytes]) -> loading.TrainFunction:
     """Make a verified script this process's main module for good, and return its train function."""
-    before, folder = set(sys.modules), script.file.parent
+    before = set(sys.modules)
+    folder = script.file.parent
     sys.path.insert(0, str(folder))
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _VerifiedFinder(sources))
     sys.argv = [str(script.file), *script.argv]
     loading.run_as_main(loading.Script(path=str(script.file)), sources[script.file])
     function = loading.load(loading.Script(loading.SCRIPT_MODULE, script.function))
     for name in sorted(sys.modules.keys() - before):
-        top, file = name.partition(".")[0], str(getattr(sys.modules[name], "__dict__", {}).get("__file__"))
+        top = name.partition(".")[0]
+        file = str(getattr(sys.modules[name], "__dict__", {}).get("__file__"))
         is_beside = Path(file).is_relative_to(folder / top) or Path(file).parent == folder
         if is_beside and Path(os.path.realpath(file)) not in sources:
             logger.warning("%s was imported without a hash; add it to the `files` of scripts.%s", file, script.name)

@@ -29,9 +29,11 @@ class Connection:
 
     def __init__(self, key: SiteKey, session: str | None = None) -> None:
         sock, welcome = handshake(key, session=session)
-        self._lease_s, self.session = welcome.lease_s, welcome.session
+        self._lease_s = welcome.lease_s
+        self.session = welcome.session
         self._inbox: queue.SimpleQueue[tuple[wire.Request, memoryview | None] | Exception] = queue.SimpleQueue()
-        self._silence, self._period_s = wire.Silence(), wire.heartbeat_period_s(self._lease_s)
+        self._silence = wire.Silence()
+        self._period_s = wire.heartbeat_period_s(self._lease_s)
         self._max_answer_bytes = 0
         self._loop = EventLoop()
         self._link = self._loop.attach(sock, wire.FROM_SERVER, self._on_frame, self._on_closed, wire.allocate)

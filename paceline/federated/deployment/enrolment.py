@@ -48,7 +48,8 @@ def enrol(
         JobError: A name or address is invalid, or the address would change during a study.
         AddressError: The server cannot listen on that address.
     """
-    names, folder = keys.parse_names(sites), keys.enrolment_of(folder)
+    names = keys.parse_names(sites)
+    folder = keys.enrolment_of(folder)
     exists = (folder / keys.SITES).is_file()
     if listen or advertise or not exists:
         if folder_lock.holder(folder):
@@ -89,7 +90,8 @@ def listen_on(saved: keys.Credentials, listen: str, advertise: str) -> tuple[soc
     advertise = advertise or (saved.address if listen == saved.listen else "")
     given = read_endpoints("advertise", advertise, default_port=0) if advertise else []
     listener, _ = bind(f"tls:{listen}", saved.identity)
-    host, bound = listen.rpartition(":")[0].strip("[]"), Endpoint(*listener.getsockname()[:2])
+    host = listen.rpartition(":")[0].strip("[]")
+    bound = Endpoint(*listener.getsockname()[:2])
     named = Endpoint(host, bound.port)
     told = [Endpoint(each.host, each.port or bound.port) for each in given]
     told = told or (advertised(bound) if host in WILDCARD_HOSTS else [named])
@@ -113,7 +115,8 @@ class Enrolment:
     """
 
     def __init__(self, folder: Path, selected: Sequence[str] = ()) -> None:
-        self.folder, self.selected = folder, list(selected)
+        self.folder = folder
+        self.selected = list(selected)
         self.ledgers = keys.read_record(folder / LEDGERS, dict[str, Ledgers]) if (folder / LEDGERS).exists() else {}
 
     def includes(self, name: str) -> bool:

@@ -28,7 +28,8 @@ from paceline.utils.torch_private import check_torch
 
 logger = logging.getLogger(__name__)
 
-MIN_PAUSE_S, MAX_PAUSE_S = 0.1, 10.0
+MIN_PAUSE_S = 0.1
+MAX_PAUSE_S = 10.0
 
 POLL_S = 1.0
 """The time between two questions for the server's current study."""
@@ -107,10 +108,14 @@ class SiteDriver:
     """
 
     def __init__(self, site: Site, key: keys.SiteKey, reconnect_s: float, session: str | None = None) -> None:
-        self._site, self._key, self._reconnect_s, self._only_session = site, key, reconnect_s, session
+        self._site = site
+        self._key = key
+        self._reconnect_s = reconnect_s
+        self._only_session = session
         self._is_terminated = False
         self._last_error: Exception | None = None
-        self._session, self._run = "", ""
+        self._session = ""
+        self._run = ""
 
     def work(self) -> m.Finish:
         """Answer the server until the study ends or pauses."""
@@ -169,7 +174,8 @@ class SiteDriver:
         return SiteStopped(f"site {self._key.name} was stopped by SIGTERM", "run the same command to rejoin")
 
     def _connect(self) -> Connection:
-        until_s, pause_s = time.monotonic() + self._reconnect_s, MIN_PAUSE_S
+        until_s = time.monotonic() + self._reconnect_s
+        pause_s = MIN_PAUSE_S
         while True:
             try:
                 return Connection(self._key, self._only_session)
@@ -233,7 +239,8 @@ def _loaded(
         loading.check(train)
         yield train, None
         return
-    script, before = loading.parse(os.fspath(train)), (sys.path[:], sys.modules["__main__"])
+    script = loading.parse(os.fspath(train))
+    before = (sys.path[:], sys.modules["__main__"])
     try:
         sys.path[:] = script.search_path(sys.path)
         if seed is not None:

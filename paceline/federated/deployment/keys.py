@@ -145,7 +145,8 @@ def list_sites(folder: str | os.PathLike[str]) -> dict[str, str]:
     Raises:
         JobError: The folder is not a server's.
     """
-    sites, status = read_sites(enrolment_of(folder)), dict[str, str]()
+    sites = read_sites(enrolment_of(folder))
+    status = dict[str, str]()
     for event in replay(
         last_study(Path(folder).expanduser()) / "events/server.jsonl", ev.Connected, ev.Disconnected, ev.Resume
     ):

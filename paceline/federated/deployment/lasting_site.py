@@ -29,14 +29,16 @@ from paceline.utils import signals
 
 logger = logging.getLogger(__name__)
 
-FIRST_RETRY_S, MAX_RETRY_S = 1.0, 60.0
+FIRST_RETRY_S = 1.0
+MAX_RETRY_S = 60.0
 MAX_CRASHES_AT_IMPORT = 2
 """After so many, the site tells the server, which would otherwise wait for it without knowing why."""
 
 WATCH_S = 10.0
 """During a study, the time between two questions whether the server has moved on to another."""
 
-STALE_S, SAVING_S = 20.0, 3600.0
+STALE_S = 20.0
+SAVING_S = 3600.0
 """How long a study's process may then go on: in general, and while it saves the final model."""
 
 EXIT_S = 10.0
@@ -69,10 +71,13 @@ class LastingSite:
     """Joins each start of the server once, and again after a crash or a lost link."""
 
     def __init__(self, file: Path, stop: threading.Event) -> None:
-        self._file, self._stop = file, stop
+        self._file = file
+        self._stop = stop
         self._key, self._folder = self._read()
-        self._session, self._join_at_s = "", 0.0
-        self._retry_s, self._crashes_at_import = FIRST_RETRY_S, 0
+        self._session = ""
+        self._join_at_s = 0.0
+        self._retry_s = FIRST_RETRY_S
+        self._crashes_at_import = 0
         self._warned: set[str] = set()
         self._has_asked = False
 
@@ -111,15 +116,18 @@ class LastingSite:
                 self._warn_once(error)
             if (study := self._ask()) and study.is_open:
                 if study.session != self._session:
-                    self._session, self._join_at_s = study.session, 0.0
-                    self._retry_s, self._crashes_at_import = FIRST_RETRY_S, 0
+                    self._session = study.session
+                    self._join_at_s = 0.0
+                    self._retry_s = FIRST_RETRY_S
+                    self._crashes_at_import = 0
                 if time.monotonic() >= self._join_at_s:
                     return study
             if self._stop.wait(joining.POLL_S):
                 return None
 
     def _ask(self) -> wire.Study | None:
-        is_first, self._has_asked = not self._has_asked, True
+        is_first = not self._has_asked
+        self._has_asked = True
         try:
             return current_study(self._key)
         except ServerLost as lost:
@@ -144,11 +152,13 @@ class LastingSite:
         elif report.status != "lost" and not self._stop.is_set():
             logger.error("the study's process ended with code %s; retrying in %g s", child.poll(), self._retry_s)
             self._crashes_at_import += report.status == "started"
-            self._join_at_s, self._retry_s = time.monotonic() + self._retry_s, min(2 * self._retry_s, MAX_RETRY_S)
+            self._join_at_s = time.monotonic() + self._retry_s
+            self._retry_s = min(2 * self._retry_s, MAX_RETRY_S)
 
     def _watch(self, child: _Child) -> None:
         """Wait for the child. A script that hangs must not keep the site out of later studies."""
-        asked_s, stale_since_s = time.monotonic(), math.inf
+        asked_s = time.monotonic()
+        stale_since_s = math.inf
         while child.poll() is None and not self._stop.wait(0.1):
             now_s = time.monotonic()
             if now_s - stale_since_s > (SAVING_S if child.report().status == "saving" else STALE_S):

@@ -36,7 +36,8 @@ INITIAL_META_BYTES = 16 << 20
 NEW_KEY = "ask the server's operator for a new key file"
 
 
-FIRST_REPORT_S, MAX_REPORT_GAP_S = 30.0, 600.0
+FIRST_REPORT_S = 30.0
+MAX_REPORT_GAP_S = 600.0
 
 
 @dataclass
@@ -66,8 +67,11 @@ class ServerDriver:
     ) -> None:
         self.server = folder.server(deployed=True)
         self.server.restore_ledgers(enrolment.ledgers)
-        self._folder, self._credentials, self._enrolment = folder, credentials, enrolment
-        self._listener, self._session = listener, secrets.token_hex(16)
+        self._folder = folder
+        self._credentials = credentials
+        self._enrolment = enrolment
+        self._listener = listener
+        self._session = secrets.token_hex(16)
         self._sites: dict[str, str] = {}
         self._peers: dict[str, Peer] = {}
         self._waits = WaitMonitor(self.server, folder.path, credentials.timeout_s, time.monotonic())
@@ -105,7 +109,8 @@ class ServerDriver:
 
     def _admit(self, link: Link, join: wire.Join) -> None:
         self._reload_sites()
-        name, digest = join.name, keys.digest(join.secret)
+        name = join.name
+        digest = keys.digest(join.secret)
         if join.version != wire.VERSION:
             what = f"this site speaks federation protocol {join.version}, and the server speaks {wire.VERSION}"
             _refuse(link, what, f"install paceline {__version__}, as on the server")
@@ -210,9 +215,11 @@ class ServerDriver:
     def _send_next(self, peer: Peer) -> None:
         if (message := peer.waiting) is None:
             return
-        peer.waiting, state = None, self.server.state
+        peer.waiting = None
+        state = self.server.state
         if isinstance(message, m.Initialize | m.Check | m.Summarize) or not state.weights:
-            peer.max_meta_bytes, peer.max_answer_bytes = INITIAL_META_BYTES, self._credentials.max_model_bytes
+            peer.max_meta_bytes = INITIAL_META_BYTES
+            peer.max_answer_bytes = self._credentials.max_model_bytes
         else:
             peer.max_meta_bytes = 1024 * (256 + len(state.weights) + len(state.clients))
             peer.max_answer_bytes = peer.max_meta_bytes + self._max_update_bytes
@@ -272,8 +279,11 @@ class WaitMonitor:
     """Watches a deployed server. Call `check` regularly, and add `on_event` to `RunFolder.listeners`."""
 
     def __init__(self, server: Server, folder: Path, timeout_s: float, now: float) -> None:
-        self._server, self._folder, self._timeout_s = server, folder, timeout_s
-        self._position, self._since_s = (server.state.round, server.open_round), now
+        self._server = server
+        self._folder = folder
+        self._timeout_s = timeout_s
+        self._position = (server.state.round, server.open_round)
+        self._since_s = now
         self._report_after_s = FIRST_REPORT_S
         self._last_dropout: dict[tuple[str, str], str] = {}
 
@@ -283,7 +293,9 @@ class WaitMonitor:
         if server.done:
             return
         if (position := (server.state.round, server.open_round)) != self._position:
-            self._position, self._since_s, self._report_after_s = position, now, FIRST_REPORT_S
+            self._position = position
+            self._since_s = now
+            self._report_after_s = FIRST_REPORT_S
         waited_s = now - self._since_s
         if waited_s >= self._timeout_s and server.open_round is None and server.deadline == math.inf:
             resume = f"paceline federate serve --resume {shlex.quote(str(self._folder))}"
@@ -300,11 +312,13 @@ class WaitMonitor:
             logger.info("%s", printable(f"{text}: {event['detail']}" if event.get("detail") else text))
 
     def _describe(self, waited_s: float) -> str:
-        server, waited = self._server, Seconds(round(waited_s))
+        server = self._server
+        waited = Seconds(round(waited_s))
         if current := server.open_round:
             return f"round {current.number} ({current.phase}) has waited {waited} for {first_few(current.pending, 10)}"
         offline = sorted(server.state.clients.keys() - server.state.revoked - server.connected)
         missing = f"offline: {first_few(offline, 10)}" if offline else "no other site has a key"
-        needed, online = server.settings.threshold(0), len(server.connected)
+        needed = server.settings.threshold(0)
+        online = len(server.connected)
         cause = f"; min_clients or secure_threshold demands {needed}" if online < needed > 1 else ""
         return f"the server has waited {waited} for more sites ({online} online; {missing}{cause})"

@@ -41,7 +41,9 @@ class Federation:
     """
 
     def __init__(self, driver: ServerDriver, folder: Path, address: str, resources: contextlib.ExitStack) -> None:
-        self.folder, self.address, self._driver = folder, address, driver
+        self.folder = folder
+        self.address = address
+        self._driver = driver
         self._ended = threading.Event()
         self._error: Exception | None = None
         threading.Thread(target=self._run, args=(resources,), name="paceline-federation", daemon=True).start()
@@ -65,10 +67,8 @@ class Federation:
             TrainError: The run has paused, because the check has failed or a round cannot be applied.
             SaveError: The run folder cannot be written.
         """
-        server, fix = (
-            self._driver.server,
-            f"continue with paceline federate serve --resume {shlex.quote(str(self.folder))}",
-        )
+        server = self._driver.server
+        fix = f"continue with paceline federate serve --resume {shlex.quote(str(self.folder))}"
         use_exit_codes()
         try:
             self._wait_for_end(math.inf if timeout_s is None else timeout_s)
@@ -85,7 +85,8 @@ class Federation:
 
     def _wait_for_end(self, timeout_s: float) -> None:
         """Suspend the run at SIGTERM. Each closed round is on disk already."""
-        received, until_s = signals.EventQueue[bool](), time.monotonic() + timeout_s
+        received = signals.EventQueue[bool]()
+        until_s = time.monotonic() + timeout_s
         with protecting_helpers(), received.polling(signals.SIGTERM, True, may_interrupt=False):
             while not self._ended.wait(min(timeout_s, SIGNAL_POLL_S)):
                 if received.get():
@@ -184,7 +185,8 @@ def serve(
             with enrolments.reserved(run):  # This names a later study that is using the run's keys and port.
                 saved = keys.read_credentials(run)
         else:
-            saved, settings = enrolments.new_credentials(), {"clients": len(names) or Settings.clients} | settings
+            saved = enrolments.new_credentials()
+            settings = {"clients": len(names) or Settings.clients} | settings
         listener, credentials = enrolments.listen_on(replace(saved, **changes), listen, advertise)
         resources.enter_context(listener)
         opened = RunFolder.reopen(run, True, **settings) if run else RunFolder.create(Settings.from_table(settings))
@@ -231,7 +233,8 @@ def _check_args(value: Any, name: str) -> None:
 
 
 def _checked_limits(**given: Any) -> dict[str, Any]:
-    limits, defaults = {}, {each.name: each.default for each in fields(keys.Credentials)}
+    limits = {}
+    defaults = {each.name: each.default for each in fields(keys.Credentials)}
     for name, value in given.items():
         if value is not None:
             limits[name] = convert(name, type(defaults[name]), value)
@@ -242,7 +245,8 @@ def _checked_limits(**given: Any) -> dict[str, Any]:
 
 def _shared_enrolment(run: Path | None, given: str | os.PathLike[str], names: list[str]) -> keys.StudyRecord | None:
     """Return the enrolment and the sites of a study, or None if its run folder is its own enrolment."""
-    home, saved = keys.enrolment_of(given) if given else None, keys.study_record(run) if run else None
+    home = keys.enrolment_of(given) if given else None
+    saved = keys.study_record(run) if run else None
     if saved:
         if not (home or os.path.isdir(saved.enrolment)):
             raise JobError(f"the study's enrolment {saved.enrolment} is missing", "give its new place as --enrolment")

@@ -117,9 +117,11 @@ class Silence:
     """Measures how long a byte counter stands still. It counts checks, so the observer's own pauses do not add up."""
 
     def __init__(self) -> None:
-        self._count, self._silent_s = -1, 0.0
+        self._count = -1
+        self._silent_s = 0.0
 
     def check(self, count: int, period_s: float) -> float:
         """Take the counter's value once in each period, and return the length of the silence."""
-        self._count, self._silent_s = count, self._silent_s + period_s if count == self._count else 0.0
+        self._silent_s = self._silent_s + period_s if count == self._count else 0.0
+        self._count = count
         return self._silent_s

@@ -45,7 +45,8 @@ class Ledger:
             return math.inf
         if not self._counts:
             return 0.0
-        rdp, total = library().rdp, sum(count * _divergences(release) for release, count in self._counts.items())
+        rdp = library().rdp
+        total = sum(count * _divergences(release) for release, count in self._counts.items())
         return float(rdp.compute_epsilon(rdp.RdpAccountant().orders, total, delta)[0])
 
 
@@ -100,7 +101,8 @@ def library() -> Any:
 
 
 def _event(release: Release) -> Any:
-    dp, (multiplier, rate, population) = library(), release
+    dp = library()
+    multiplier, rate, population = release
     if population:  # A client in a fixed cohort displaces another, which moves the sum by up to twice the norm.
         noise = dp.GaussianDpEvent(multiplier / 2)
         return dp.SampledWithoutReplacementDpEvent(population, round(rate * population), noise)

@@ -58,13 +58,16 @@ class Batches:
 
     def poisson(self, original: Any, dataset: Any) -> SecretSampler:
         """Return the sampler to use in place of Opacus's."""
-        self._dataset, self._poisson = dataset, SecretSampler(original)
+        self._dataset = dataset
+        self._poisson = SecretSampler(original)
         return self._poisson
 
     def recorded(self, loader: DataLoader[Any]) -> SamplerProxy:
         """Return the sampler to use in place of the one that chooses this loader's indices."""
         sampling = self._sampling = Sampling.of(loader)
-        self._dataset, self._poisson, self._orders = loader.dataset, None, []
+        self._dataset = loader.dataset
+        self._poisson = None
+        self._orders = []
 
         def draw() -> Iterator[Any]:
             order: list[Any] = []
@@ -79,7 +82,8 @@ class Batches:
     def add_gradients(self, gradients: Sequence[Tensor], backward_passes: int) -> None:
         """Count each parameter's per-example gradients. Without indices, only equal ones reveal a repeated example."""
         rows = len(gradients[0])
-        self._clipped, self._in_step = self._clipped + rows, self._in_step + rows
+        self._clipped += rows
+        self._in_step += rows
         self._widest = max(self._widest, math.ceil(rows / backward_passes))
         if self._clipped > self._rows_drawn:
             examples = (each for each in zip(*gradients, strict=True) if any(part.any() for part in each))
@@ -89,7 +93,8 @@ class Batches:
         """Return the number of gradients in the step."""
         self._identical = max([self._identical, *self._gradients.values()])
         self._gradients.clear()
-        size, self._in_step = self._in_step, 0
+        size = self._in_step
+        self._in_step = 0
         return size
 
     def releases(self, steps: Sequence[tuple[float, int]]) -> Counter[Release]:
@@ -97,12 +102,14 @@ class Batches:
         if not steps:
             return Counter()
         multipliers, sizes = map(list, zip(*steps, strict=True))
-        poisson, rate = self._poisson, 1.0
+        poisson = self._poisson
+        rate = 1.0
         if poisson is None or (skipped := _skipped_batches(sizes, poisson.passes)) is None:
             notice(NO_CREDIT)
             copies = self._copies_in_a_step(max(sizes))
         else:
-            rate, copies = float(poisson.sample_rate), self._copies(range(poisson.num_samples))
+            rate = float(poisson.sample_rate)
+            copies = self._copies(range(poisson.num_samples))
             rate = 1 - (1 - rate) ** copies if copies > 1 else rate
             if skipped:  # The other batches are known to have rows, which makes each example more likely.
                 notice(SKIPPED)
@@ -171,7 +178,8 @@ def _skipped_batches(steps: Sequence[int], passes: Sequence[Sequence[int]]) -> i
         for start in range(leading + 1, len(sizes) - most):
             if (found := _match(steps, done, sizes, start))[0] > most:
                 most, fewest = found
-        done, skipped = done + most, skipped + fewest
+        done += most
+        skipped += fewest
     return skipped if done == len(steps) else None
 
 

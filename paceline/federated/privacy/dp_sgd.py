@@ -45,7 +45,8 @@ class DpSgd:
         self.edited: set[Tensor] = set()
         self.steps: list[tuple[float, int]] = []
         self.sampler: SecretSampler | None = None
-        self._wrap_loader, self._cleanup = wrap_loader, cleanup
+        self._wrap_loader = wrap_loader
+        self._cleanup = cleanup
         self._batches = Batches()
         self._expected: dict[Tensor, Tensor] = {}
         for each in prepared:
@@ -65,7 +66,8 @@ class DpSgd:
         """Add to `edited` the parameters that have changed since their last noisy step, or else since `prepare`."""
         for each in parameters:
             if each in self._expected:
-                value, expected = each.detach(), self._expected[each].to(each)
+                value = each.detach()
+                expected = self._expected[each].to(each)
                 if not (value.equal(expected) or value.allclose(expected, rtol=0, atol=0, equal_nan=True)):
                     self.edited.add(each)
 
@@ -129,7 +131,8 @@ def _patch_make_private() -> None:
 
     @functools.wraps(original)
     def make_private(*args: Any, **kwargs: Any) -> Any:
-        result, active = original(*args, **kwargs), _active.get()
+        result = original(*args, **kwargs)
+        active = _active.get()
         return result if active is None else active.after_make_private(result)
 
     PrivacyEngine.make_private = make_private

@@ -35,7 +35,9 @@ class History:
     """
 
     def __init__(self, path: Path, roster: Roster) -> None:
-        self.roster, self.closed, self.initial_site = roster, 0, ""
+        self.roster = roster
+        self.closed = 0
+        self.initial_site = ""
         self.end: ev.Finish | None = None
         self.privacy: Event = {}
         self.checks: list[Event] = []
@@ -46,7 +48,9 @@ class History:
         self.failures: dict[str, Counter[str]] = defaultdict(Counter)
         self.refusals: dict[str, Counter[str]] = defaultdict(Counter)
         self.limits: dict[str, str] = {}
-        self.last_training, self.last_evaluation, self._best_evaluation = Sources(), Sources(), Sources()
+        self.last_training = Sources()
+        self.last_evaluation = Sources()
+        self._best_evaluation = Sources()
         self._attempts: list[ev.Round] = []
         self._evaluations: dict[int, Event] = {}
         self._unclosed: list[ev.ClientEvent] = []
@@ -101,11 +105,14 @@ class History:
             case ev.Finish():
                 self._take(ev.Finish)
                 self._note_privacy(event)
-                self.end, self.best = event, event.fields.get("best")
+                self.end = event
+                self.best = event.fields.get("best")
                 self.closed = event.round if event.reason == "paused" else max(self.closed, event.round)
 
     def _resume(self, event: ev.Resume) -> None:
-        self.end, self._unclosed, self.closed = None, [], event.round
+        self.end = None
+        self._unclosed = []
+        self.closed = event.round
         self._connected_at = dict.fromkeys(self._connected_at, math.inf)
         while self._attempts and self._attempts[-1].closed > event.round:  # The checkpoint is older than the log.
             self._attempts.pop()
@@ -114,7 +121,9 @@ class History:
 
     def _take(self, closing: type[ev.Outcome]) -> list[ev.ClientEvent]:
         """Sum and return the clients' events that belong to an outcome. With FedBuff, training spans evaluations."""
-        taken, unclosed, self._unclosed = [], self._unclosed, []
+        taken = []
+        unclosed = self._unclosed
+        self._unclosed = []
         for each in unclosed:
             if closing is ev.Evaluation and each.phase not in ("evaluate", *SETUP_PHASES):
                 self._unclosed.append(each)
@@ -161,9 +170,11 @@ class History:
 
     def _close_evaluation(self, event: ev.Evaluation) -> None:
         self.last_evaluation = sources = self._sources(event, self._take(ev.Evaluation))
-        self.client_metrics, weights = event.fields.pop("clients", {}), event.fields.pop("weights", {})
+        self.client_metrics = event.fields.pop("clients", {})
+        weights = event.fields.pop("weights", {})
         arrays = event.fields.get("arrays", {})
-        sources.sites, sources.weights = {name: set() for name in (*event.metrics, *arrays)}, self._weights
+        sources.sites = {name: set() for name in (*event.metrics, *arrays)}
+        sources.weights = self._weights
         for site, metrics in self.client_metrics.items():
             self.roster.metrics[self.roster.add(site)] = metrics, event.round
             for name in metrics.keys() & sources.sites.keys():

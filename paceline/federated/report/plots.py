@@ -31,10 +31,12 @@ def draw(history: History, summary: dict[str, Any], path: Path, metric: str | No
     values = {client: metrics[first] for client, metrics in history.client_metrics.items() if first in metrics}
     if not history.rounds and history.evaluations:
         figure, panels = make_figure(1 + bool(matrix) + bool(roc))
-        spread, extra = panels[0], panels[1:]
+        spread = panels[0]
+        extra = panels[1:]
     else:
         figure, panels = make_figure(8 if matrix else 6)
-        spread, extra = panels[1], panels[3::4]
+        spread = panels[1]
+        extra = panels[3::4]
         _training([*panels[:3], *panels[4:7]] if matrix else panels, history, summary, first, others)
     _across_clients(spread, values, f"{first} across clients, last evaluation", first)
     if matrix:

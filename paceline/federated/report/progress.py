@@ -10,7 +10,8 @@ from paceline.federated.report import text
 from paceline.federated.settings import Settings
 from paceline.utils.phrases import first_few
 
-LINES, INTERVAL_S = 20, 2.0
+LINES = 20
+INTERVAL_S = 2.0
 """A fast run prints about `LINES` rounds. A slower one prints a round whenever `INTERVAL_S` have passed."""
 
 
@@ -18,16 +19,19 @@ class Progress:
     """Prints rounds to stderr as they close. Add it to `RunFolder.listeners`."""
 
     def __init__(self, settings: Settings) -> None:
-        self._settings, self._printed_s = settings, -math.inf
+        self._settings = settings
+        self._printed_s = -math.inf
         self._round: dict[str, Any] = {}
         self._offline: list[str] = []
         self._rejected: set[str] = set()
         self._refused: set[tuple[str, str]] = set()
-        self._void_attempts, self._is_withdrawn = 0, False
+        self._void_attempts = 0
+        self._is_withdrawn = False
 
     def __call__(self, kind: str, event: dict[str, Any]) -> None:
         if kind == "round":
-            self._round, every = event, self._settings.evaluate_every
+            self._round = event
+            every = self._settings.evaluate_every
             if event["status"] != "applied":
                 self._void_attempts += 1
                 self._show_round(is_due=self._void_attempts <= LINES)
@@ -61,7 +65,8 @@ class Progress:
             _print(f"round {event['round']}: {template.format_map(event)}")
 
     def _show_round(self, evaluation: dict[str, Any] | None = None, is_due: bool = False) -> None:
-        event, total = self._round, max(self._settings.rounds, 1)
+        event = self._round
+        total = max(self._settings.rounds, 1)
         if not event:
             return
         offline = list(event.get("offline", ()))
@@ -81,7 +86,9 @@ class Progress:
         if evaluation := evaluation or event.get("evaluation"):
             parts += _evaluated(evaluation)
         _print("  ".join([*parts, text.privacy(event)]).rstrip())
-        self._round, self._offline, self._printed_s = {}, offline, time.monotonic()
+        self._round = {}
+        self._offline = offline
+        self._printed_s = time.monotonic()
 
     def _show_evaluation(self, event: dict[str, Any]) -> None:
         if self._round.get("round") == event["round"]:
@@ -104,10 +111,8 @@ class Progress:
 
 def _evaluated(event: dict[str, Any]) -> list[str]:
     parts = _metrics(event["metrics"])
-    answered, asked = (
-        sum(map(bool, event.get("clients", {}).values())),
-        event["sampled"] + len(event.get("offline", ())),
-    )
+    answered = sum(map(bool, event.get("clients", {}).values()))
+    asked = event["sampled"] + len(event.get("offline", ()))
     return parts + [f"(evaluated by {answered} of {asked})"] * bool(parts and answered < asked)
 
 

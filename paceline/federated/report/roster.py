@@ -89,17 +89,20 @@ class Roster:
             The share's `basis` is the metric's own weights or, if one of those is unknown, the training weights. The
             share is None if one of those is unknown too. Revoked sites are not missing.
         """
-        present, unnamed = sources.sites.get(metric, set()), self.size - len(self.names)
+        present = sources.sites.get(metric, set())
+        unnamed = self.size - len(self.names)
         missing = {
             name: sources.refused.get((metric, name)) or sources.absent.get(name, "no value")
             for name in self.names
             if name not in present and name not in self.revoked
         }
-        share, basis = (None if missing or unnamed else 1.0), "data"
+        share = None if missing or unnamed else 1.0
+        basis = "data"
         for label, weights in (("data", sources.weights.get(metric, {})), ("training data", self.training_weights)):
             known = [weights[name] for name in (*present, *missing) if name in weights]
             # Weights of 1 are the default of `worker.report` and the result of uniform averaging, not amounts of data.
             if share is None and not unnamed and len(known) == len(present) + len(missing) and set(known) - {0, 1}:
-                share, basis = math.fsum(weights[name] for name in present) / math.fsum(known), label
+                share = math.fsum(weights[name] for name in present) / math.fsum(known)
+                basis = label
         total = len(present) + len(missing) + unnamed
         return {"sites": len(present), "of": total, "share": share, "basis": basis, "missing": missing}

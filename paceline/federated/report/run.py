@@ -134,7 +134,9 @@ class FederatedRun:
             JobError: The server has no model yet, or no best model.
             SaveError: The checkpoint is damaged, or `path` cannot be written.
         """
-        weights, state, path = self.weights(best), checkpoint.load(self.folder / CHECKPOINT), Path(path)
+        weights = self.weights(best)
+        state = checkpoint.load(self.folder / CHECKPOINT)
+        path = Path(path)
         if state.adapter and path.suffix not in FILE_SUFFIXES:
             adapter.write(path, state.adapter, weights)
             note = ", as a PEFT adapter"
@@ -151,7 +153,8 @@ class FederatedRun:
 
     def summary(self) -> dict[str, Any]:
         """Return the report as plain values. Bytes and seconds include evaluations."""
-        history, both = self._history, self.rounds + self.evaluations
+        history = self._history
+        both = self.rounds + self.evaluations
         stored = {  # Those that came with `initial_weights` have no event.
             name: {"clients": each.sites, "withheld": each.withheld, "masked": False, "inherited": True}
             for name, each in self.statistics.items()

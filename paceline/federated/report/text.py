@@ -14,7 +14,8 @@ from paceline.utils.phrases import first_few, plural
 
 EPSILONS = {"epsilon": "client-level ε", "example_epsilon": "example-level ε"}
 MAX_NAMES = 4
-MAX_SITES, WORST_SITES = 20, 5
+MAX_SITES = 20
+WORST_SITES = 5
 """A report lists up to `MAX_SITES` sites. Of more, it lists only the worst."""
 MAX_CLASSES = 12
 
@@ -93,7 +94,8 @@ def _cause(summary: Summary) -> list[str]:
     if summary["fix"]:
         lines.append(f"To remove the cause: {summary['fix']}")
     if summary["status"] == "paused":
-        folder, command = summary["folder"], "simulate" if summary["simulated"] else "serve"
+        folder = summary["folder"]
+        command = "simulate" if summary["simulated"] else "serve"
         lines.append(f"To continue: paceline federate {command} --resume {shlex.quote(folder)}")
         if summary["simulated"]:
             lines.append(f"In Python, repeat the call to simulate with resume={folder!r}")
@@ -101,7 +103,8 @@ def _cause(summary: Summary) -> list[str]:
 
 
 def _metric_rows(summary: Summary) -> Rows:
-    number, model = summary["metrics_round"], summary["model_round"]
+    number = summary["metrics_round"]
+    model = summary["model_round"]
     if summary["coverage"] and number < model:
         yield "metrics", f"of the model after round {number:,}; the model after round {model:,} was not evaluated"
     for name, mean in summary["metrics"].items():
@@ -123,7 +126,8 @@ def _metric_rows(summary: Summary) -> Rows:
 
 
 def _coverage(coverage: dict[str, Any]) -> str:
-    share, sites = coverage["share"], "from {sites:,} of {of:,} sites".format_map(coverage)
+    share = coverage["share"]
+    sites = "from {sites:,} of {of:,} sites".format_map(coverage)
     amount = "an unknown share" if share is None else _percent(share)
     missing = first_few([f"{name} ({reason})" for name, reason in coverage["missing"].items()])
     is_sample = len(coverage["missing"]) > MAX_SITES
@@ -198,7 +202,8 @@ def _confusion_table(name: str, matrix: list[list[int]]) -> list[str]:
 
 
 def _site_table(summary: Summary, settings: Settings) -> list[str]:
-    sites, caption = summary["sites"], []
+    sites = summary["sites"]
+    caption = []
     found = dict.fromkeys(name for site in sites.values() for name in site["metrics"])
     metrics = sorted(found, key=lambda name: name not in (settings.maximize, settings.minimize))[:MAX_NAMES]
     if len(sites) > MAX_SITES:

@@ -20,7 +20,9 @@ class MaskingClient:
     """
 
     def __init__(self) -> None:
-        self._channel_key, self._mask_key, self._seed = KeyPair(new_secret()), KeyPair(new_secret()), new_secret()
+        self._channel_key = KeyPair(new_secret())
+        self._mask_key = KeyPair(new_secret())
+        self._seed = new_secret()
         self.keys = self._channel_key.public, self._mask_key.public
         self._next = "share"
 
@@ -32,7 +34,9 @@ class MaskingClient:
         # Without a majority, one half of the cohort could reveal a client's seed and the other half its mask key.
         if not max(1, len(keys) // 2) < threshold <= len(keys):
             raise FrameError(f"a threshold of {threshold} is not 2 or more and a majority of {len(keys)} clients")
-        self._peers, self._position, self._threshold = list(keys), keys.index(self.keys), threshold
+        self._peers = list(keys)
+        self._position = keys.index(self.keys)
+        self._threshold = threshold
         self._channels = [self._channel_key.agree(public) for public, _ in keys]
         shares = [primitives.split(secret, threshold, len(keys)) for secret in (self._seed, self._mask_key.secret)]
         self._next = "mask"
@@ -43,7 +47,8 @@ class MaskingClient:
         """Return the words and a check word of 0, under the self mask and a pairwise mask for each sender of shares."""
         self._begin("mask")
         self._check_remaining(shares, range(len(self._peers)))
-        masked, self._held = np.append(words, np.int64(0)), {}
+        masked = np.append(words, np.int64(0))
+        self._held = {}
         for peer, ciphertext in sorted(shares.items()):
             channel_key, mask_key = self._peers[peer]
             self._held[peer] = primitives.decrypt(self._channels[peer], channel_key, ciphertext)
@@ -59,7 +64,8 @@ class MaskingClient:
         return [both[:SECRET_BYTES] if peer in survivors else both[SECRET_BYTES:] for peer, both in self._held.items()]
 
     def _begin(self, step: str) -> None:
-        expected, self._next = self._next, ""
+        expected = self._next
+        self._next = ""
         if step != expected:
             raise FrameError(f"the request to {step} is repeated or out of order")
 

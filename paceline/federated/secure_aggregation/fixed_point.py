@@ -38,8 +38,11 @@ class FixedPoint:
     """
 
     def __init__(self, clients: int, bound: float, max_weight: float) -> None:
-        self._clients, self._bound, self._max_weight = clients, bound, max_weight
-        self.step, self._weight_step = _step(clients * max_weight * bound), _step(clients * max_weight)
+        self._clients = clients
+        self._bound = bound
+        self._max_weight = max_weight
+        self.step = _step(clients * max_weight * bound)
+        self._weight_step = _step(clients * max_weight)
 
     def check(self) -> None:
         """Raise JobError if the range is invalid, or if a sum with `MIN_BITS` of precision could overflow."""
@@ -60,7 +63,8 @@ class FixedPoint:
         if weight and not (least := min(1, self._weight_step * 2**MIN_BITS)) <= weight <= self._max_weight:
             what = f"this client's weight is {weight:g}, but secure aggregation takes {least:g} to {self._max_weight:g}"
             raise WeightRangeError(what, "set secure_max_weight to the most examples or tokens of a client")
-        values, saturated = vector * weight, 0
+        values = vector * weight
+        saturated = 0
         for part, factor in ((values[:bounded], weight), (values[bounded:], self._max_weight)):
             limit = self._bound * factor
             saturated += int(np.count_nonzero(np.abs(part) > limit))

@@ -34,7 +34,8 @@ class KeyPair:
 
     def __init__(self, secret: bytes) -> None:
         self._private = X25519PrivateKey.from_private_bytes(secret)
-        self.secret, self.public = secret, self._private.public_key().public_bytes_raw()
+        self.secret = secret
+        self.public = self._private.public_key().public_bytes_raw()
 
     def agree(self, public: bytes) -> bytes:
         """Return the key shared with the owner of `public`. Raises FrameError for a malformed or low-order key."""

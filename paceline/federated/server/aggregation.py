@@ -59,7 +59,8 @@ class Aggregator:
 
     def total(self) -> Total:
         if self._trim is not None and self._held:
-            rows, self._held = np.stack(self._held), []
+            rows = np.stack(self._held)
+            self._held = []
             rows.sort(axis=0)
             dropped = min(math.ceil(round(self._trim * len(rows), 9)), (len(rows) - 1) // 2)
             self._total.vector = rows[dropped : len(rows) - dropped].mean(axis=0) * self._total.weight

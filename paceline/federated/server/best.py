@@ -18,7 +18,8 @@ def current(state: State, settings: Settings) -> Best | None:
 
 def consider(state: State, settings: Settings, closed: EvaluationRound, results: dict[str, Any]) -> bool:
     """Take the evaluation of the current weights, and return whether they have become the best."""
-    name, best = settings.best_metric, current(state, settings)
+    name = settings.best_metric
+    best = current(state, settings)
     if best is not None and best.last_round >= state.round:  # A resume has repeated the evaluation.
         return False
     sites = {
@@ -29,7 +30,9 @@ def consider(state: State, settings: Settings, closed: EvaluationRound, results:
         sites = {} if settings.evaluate_clients else sites  # Samples are compared as they are.
         new = Best(name, bool(settings.maximize), state.round, value, sites, failures, state.round)
         if best is None or _is_better(new, best):
-            state.best, state.best_weights, state.best_accepted = new, state.weights, dict(state.accepted)
+            state.best = new
+            state.best_weights = state.weights
+            state.best_accepted = dict(state.accepted)
             return True
     if best is not None:
         best.last_round = state.round
@@ -46,7 +49,8 @@ def _is_better(new: Best, best: Best) -> bool:
     """A model that makes sites fail, as with NaN, is worse. If others are absent, only the sites in both count."""
     if new.failures != best.failures:
         return new.failures < best.failures
-    now, before = new.value, best.value
+    now = new.value
+    before = best.value
     if new.sites.keys() != best.sites.keys() and (common := new.sites.keys() & best.sites.keys()):
         now, before = (_mean({site: each.sites[site] for site in common}) for each in (new, best))
     return now > before if best.is_maximum else now < before

@@ -30,7 +30,8 @@ FIXES = {
 class CheckRound(Round):
     """Collects each site's description. A site that does not answer is compared later, with each of its tasks."""
 
-    phase, answers = "check", (m.Description,)
+    phase = "check"
+    answers = (m.Description,)
 
     def start(self, now: float) -> None:
         self.descriptions: dict[str, m.Description] = {}

@@ -11,7 +11,10 @@ from paceline.federated.declaration import Declaration
 from paceline.federated.messages import Description, Query
 from paceline.utils.phrases import first_few
 
-MAX_PER_SITE, MAX_ROWS, MAX_NAMES, MAX_CELL = 5, 30, 3, 300
+MAX_PER_SITE = 5
+MAX_ROWS = 30
+MAX_NAMES = 3
+MAX_CELL = 300
 
 
 class Difference(NamedTuple):
@@ -99,7 +102,8 @@ def _names(own: Sequence[str], others: Sequence[str]) -> tuple[str, str]:
     if not own or not others:
         return listed([*map(repr, own)]) or "none", listed([*map(repr, others)]) or "none"
     if (mine := set(own)) != (theirs := set(others)):
-        extra, missing = [repr(n) for n in own if n not in theirs], [repr(n) for n in others if n not in mine]
+        extra = [repr(n) for n in own if n not in theirs]
+        missing = [repr(n) for n in others if n not in mine]
         changes = [f"{word} {listed(names)}" for word, names in (("with", extra), ("without", missing)) if names]
         return f"{len(own)}, {', '.join(changes)}", f"{len(others)}: {listed([*map(repr, others)])}"
     at = next((index for index, (a, b) in enumerate(zip(own, others, strict=False)) if a != b), 0)

@@ -35,7 +35,10 @@ def initialize(state: State, model: Initial, values: Tensors | None) -> None:
     for name, value in weights.items():
         if name not in buffers and not is_finite(value):
             raise FrameError(f"{name[:80]!r} is not finite")
-    state.weights, state.buffers, state.aliases, state.frozen = weights, model.buffers, model.aliases, model.frozen
+    state.weights = weights
+    state.buffers = model.buffers
+    state.aliases = model.aliases
+    state.frozen = model.frozen
     if not state.agreed:  # Otherwise the check has settled it.
         state.adapter = model.adapter
 
@@ -67,7 +70,8 @@ def apply(state: State, algorithm: Algorithm, layout: UpdateLayout, average: np.
         return False
     if name := next((name for name, change in buffers.items() if _blends(name, state.weights[name], change)), None):
         notice(BLENDED_MASK.format(name[:80]))
-    state.weights, state.algorithm = weights, updated
+    state.weights = weights
+    state.algorithm = updated
     state.version += 1
     return True
 

@@ -24,7 +24,8 @@ class Mechanism:
     """Seeded sampling and a plain weighted mean. A subclass keeps its durable values in `state.privacy`."""
 
     def __init__(self, settings: Settings, state: State) -> None:
-        self.settings, self.state = settings, state
+        self.settings = settings
+        self.state = state
         self.exhausted: set[str] = set()
         """The clients that have refused their last update because of a privacy budget."""
 
@@ -62,7 +63,8 @@ class Mechanism:
 
         An update that is late, invalid or part of a void round has left its site too, so it counts.
         """
-        privacy, is_covered = self.state.privacy, 0 <= update.epsilon < math.inf
+        privacy = self.state.privacy
+        is_covered = 0 <= update.epsilon < math.inf
         if update.traits.has_budget:
             privacy["has_budgets"] = True
         if update.ledgers:

@@ -18,7 +18,8 @@ from paceline.utils.log import notice
 
 logger = logging.getLogger(__name__)
 
-MAX_SIMULATED_CHECKS, SAMPLED_CHECKS = 16, 4
+MAX_SIMULATED_CHECKS = 16
+SAMPLED_CHECKS = 4
 """Simulated clients take turns, so of many only a few are checked. The others are compared in each of their tasks."""
 
 UNLIKE = {
@@ -48,8 +49,12 @@ class Preparation:
     def __init__(
         self, context: Context, initial_weights: m.Tensors | None, inherited: Inherited, is_simulated: bool
     ) -> None:
-        self._context, self._state, self._settings = context, context.state, context.settings
-        self._initial_weights, self._inherited, self._is_simulated = initial_weights, inherited, is_simulated
+        self._context = context
+        self._state = context.state
+        self._settings = context.settings
+        self._initial_weights = initial_weights
+        self._inherited = inherited
+        self._is_simulated = is_simulated
         self._is_check_due = self.is_interrupted = False
         self.has_budgets = bool(self._settings.example_budget)
         self._first_seen: dict[str, tuple[str, str]] = {}
@@ -70,11 +75,13 @@ class Preparation:
 
     def check(self, suspects: list[str] | None = None) -> None:
         """Schedule a check of all clients, or of those without which the current round cannot be applied."""
-        self._is_check_due, self._suspects = self._context.is_checked, suspects or []
+        self._is_check_due = self._context.is_checked
+        self._suspects = suspects or []
 
     def compare(self, client: str, traits: m.Traits) -> None:
         """Without a check, warn of what it would have found, as far as the sites' updates show that."""
-        state, digests = self._state, traits.digests
+        state = self._state
+        digests = traits.digests
         if not self._context.can_opt_in:
             return
         if not (state.frozen or state.version) and self._is_only_site:
@@ -95,7 +102,8 @@ class Preparation:
         return not self._is_simulated and len(self._state.clients) == 1
 
     def next_round(self, clients: list[str], now: float) -> Round:
-        context, number = self._context, self._state.round + bool(self._settings.rounds)
+        context = self._context
+        number = self._state.round + bool(self._settings.rounds)
         self.is_interrupted = False
         if self._asked is not None:
             return StatisticsRound(context, number, clients, now, self._asked)
@@ -165,7 +173,8 @@ class Preparation:
 
         A simulated client that raises is just a dropout, unless the script declares its data or spends privacy budget.
         """
-        settings, connected = self._settings, self._context.connected
+        settings = self._settings
+        connected = self._context.connected
         needed = settings.threshold(min(settings.clients_per_round or len(connected), len(connected)))
         if self._suspects or not agreeing or agreeing[0].query or len(connected - {row.site for row in rows}) < needed:
             return False
@@ -214,14 +223,18 @@ class Preparation:
             closed.failed |= closed.missing
             return False
         self.is_interrupted = not self._state.weights
-        self._is_check_due, self._asked = self._context.is_checked, None
+        self._is_check_due = self._context.is_checked
+        self._asked = None
         if self.is_interrupted:  # The site may come back with other data.
-            self._state.statistics, self._pooled = dict(self._inherited.statistics), set()
+            self._state.statistics = dict(self._inherited.statistics)
+            self._pooled = set()
         return True
 
     def _adopt(self, agreeing: list[m.Description]) -> None:
-        state, first = self._state, agreeing[0]
-        state.declaration, state.adapter = first.declaration, first.adapter
+        state = self._state
+        first = agreeing[0]
+        state.declaration = first.declaration
+        state.adapter = first.adapter
         state.agreed = declaration.agreement(first.declaration, first.adapter)
         for name in ("script", "function") if self._settings.same_script is not False else ():
             if known := next(filter(None, (getattr(each, name) for each in agreeing)), ""):
@@ -232,7 +245,8 @@ class Preparation:
         self._context.journal.export_statistics(state)
 
     def _compare_with_inherited(self) -> None:
-        state, inherited = self._state, self._inherited
+        state = self._state
+        inherited = self._inherited
         for part in ("columns", "labels", "units"):  # The check has stopped for the differences that are always wrong.
             if (before := getattr(inherited.inputs.declaration, part)) and before != getattr(state.declaration, part):
                 notice(f"the sites declare other {part} than the run that has trained initial_weights")

@@ -64,7 +64,8 @@ class PrivateMechanism(Mechanism):
         return BUDGET_SPENT if self._exceeds_budget(self._next_release) else super().stop_reason()
 
     def planned_epsilon(self) -> float:
-        settings, left = self.settings, self.settings.rounds - self.state.round
+        settings = self.settings
+        left = self.settings.rounds - self.state.round
         if left <= 0:
             return 0.0
         spent, planned = (
@@ -78,7 +79,8 @@ class PrivateMechanism(Mechanism):
             self.state.privacy["keeps_state"] = True
 
     def sample(self, candidates: Sequence[str], number: int) -> list[str]:
-        settings, state = self.settings, self.state
+        settings = self.settings
+        state = self.state
         self._release = self._next_release
         # The divisor is the expected cohort, because the actual one would reveal whether a client took part.
         self._divisor = settings.sampling_rate * max(settings.clients, len(state.clients) - len(state.revoked))
@@ -95,7 +97,8 @@ class PrivateMechanism(Mechanism):
         return self.settings.cohort_size if self._release.rate < 1 else cohort
 
     def average(self, total: Total, layout: UpdateLayout) -> np.ndarray | None:
-        settings, count = self.settings, layout.buffers_start
+        settings = self.settings
+        count = layout.buffers_start
         if self._release.population and self._keeps_state:  # An update of this round has revealed that.
             self._release = Release(settings.noise_multiplier)
             if self._exceeds_budget(self._release):

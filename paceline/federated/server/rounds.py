@@ -80,7 +80,8 @@ class Context:
     def task[TaskKind: Task](self, kind: type[TaskKind], client: str, number: int, **fields: Any) -> TaskKind:
         """Build a message that carries the current global model."""
         state = self.state
-        index, accepted = state.clients[client], state.accepted.get(client, 0)
+        index = state.clients[client]
+        accepted = state.accepted.get(client, 0)
         fields.setdefault("weights", state.weights)
         fields.setdefault("agreed", state.agreed)
         return kind(
@@ -118,7 +119,10 @@ class Round:
     """The message types that `receive` takes. Others are late answers to an earlier task, and are ignored."""
 
     def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
-        self.context, self.number, self.cohort, self.started_s = context, number, cohort, now
+        self.context = context
+        self.number = number
+        self.cohort = cohort
+        self.started_s = now
         self.pending: dict[str, Request] = {}
         self.metrics: dict[str, Metrics] = {}
         self.counts = Counter(sampled=len(cohort), dropouts=0, rejected=0, bytes_up=0, bytes_down=0)
@@ -174,7 +178,8 @@ class Round:
             return
         if isinstance(message, WantsCheck) and self.context.can_opt_in:
             del self.pending[client]
-            self.wants_check, self.missing[client] = True, "wants the check"
+            self.wants_check = True
+            self.missing[client] = "wants the check"
             self._training.discard(client)
             self.on_dropout(client)
         elif isinstance(message, Failure):
@@ -234,13 +239,16 @@ class Round:
 class InitialRound(Round):
     """Asks one client after another for the untrained model, in the order of enrolment, until one supplies it."""
 
-    phase, answers = "initialize", (Initial,)
+    phase = "initialize"
+    answers = (Initial,)
 
     def __init__(
         self, context: Context, cohort: list[str], now: float, values: Tensors | None, checked: Description | None
     ) -> None:
         super().__init__(context, 0, cohort, now)
-        self._values, self._checked, self._untried = values, checked, iter(cohort)
+        self._values = values
+        self._checked = checked
+        self._untried = iter(cohort)
 
     def start(self, now: float) -> None:
         self.advance(now)
@@ -263,7 +271,8 @@ class InitialRound(Round):
 class EvaluationRound(Round):
     """Collects the metrics of the global model after round `number`."""
 
-    phase, answers = "evaluate", (Evaluation,)
+    phase = "evaluate"
+    answers = (Evaluation,)
 
     def start(self, now: float) -> None:
         self._arrays: dict[str, Tensors] = {}
@@ -278,23 +287,23 @@ class EvaluationRound(Round):
     def results(self) -> dict[str, Any]:
         """Return the fields of the event. A metric that the script has reported itself wins over a pooled one."""
         answered = [client for client in self.cohort if client in self.metrics]
-        metrics, clients = (
-            average_metrics(self.metrics.values()),
-            {each: means(self.metrics[each]) for each in answered},
-        )
+        metrics = average_metrics(self.metrics.values())
+        clients = {each: means(self.metrics[each]) for each in answered}
         weights = {
             client: {name: weight for name, (_, weight) in self.metrics[client].items() if 0 < weight <= MAX_WEIGHT}
             for client in answered
         }
         arrays = {}
         if self._arrays:
-            pooled, own = array_metrics.pool(self._arrays), {name for each in weights.values() for name in each}
+            pooled = array_metrics.pool(self._arrays)
+            own = {name for each in weights.values() for name in each}
             for refusal in pooled.refused:
                 self.refuse_metric(*refusal)
             for ours, theirs in (clients, pooled.by_site), (weights, pooled.weights):
                 for client, values in theirs.items():
                     ours[client] |= {name: value for name, value in values.items() if name not in own}
-            metrics, arrays = {k: v for k, v in pooled.scalars.items() if k not in own} | metrics, pooled.arrays
+            metrics = {k: v for k, v in pooled.scalars.items() if k not in own} | metrics
+            arrays = pooled.arrays
         clients = {client: values for client, values in clients.items() if weights[client]}
         return {
             "metrics": metrics,
@@ -312,7 +321,8 @@ class TrainingRound(Round):
 
     def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
         super().__init__(context, number, cohort, now)
-        settings, state = context.settings, context.state
+        settings = context.settings
+        state = context.state
         self.layout = UpdateLayout(state.weights, state.buffers, settings.method)
         self.extras = settings.method.broadcast(state.algorithm, len(state.clients) - len(state.revoked))
         self.aggregator = Aggregator(settings, self.layout.size, cohort)

@@ -35,7 +35,9 @@ class SecureSum:
         answer: type[m.Message],
     ) -> None:
         self.phase = "keys"
-        self._round, self._task, self._sum = owner, task, MaskedSum(size, threshold)
+        self._round = owner
+        self._task = task
+        self._sum = MaskedSum(size, threshold)
         answers: tuple[type[m.Message], ...] = (m.Keys, m.Shares, answer, m.Revealed)
         self._phases = zip(("keys", "shares", "train", "unmask"), answers, strict=True)
         self._positions: dict[str, int] = {}
@@ -50,7 +52,8 @@ class SecureSum:
         if self._round.wants_check:  # The round will be repeated, and two sums must not differ by one site.
             return
         if len(remaining := self._remaining()) >= self._sum.threshold and (phase := next(self._phases, None)):
-            self.phase, self._round.answers = phase[0], (phase[1],)
+            self.phase = phase[0]
+            self._round.answers = (phase[1],)
             if isinstance(self._round, TrainingRound):
                 self._round.phase = self.phase
             for client in remaining:
@@ -94,7 +97,8 @@ class SecureRound(TrainingRound):
 
     def __init__(self, context: Context, number: int, cohort: list[str], now: float) -> None:
         super().__init__(context, number, cohort, now)
-        size, threshold = HEADER_WORDS + self.layout.size, context.settings.threshold(len(cohort))
+        size = HEADER_WORDS + self.layout.size
+        threshold = context.settings.threshold(len(cohort))
         self._sum = SecureSum(self, size, threshold, self._task, m.MaskedUpdate)
 
     def start(self, now: float) -> None:

@@ -64,7 +64,9 @@ class Server:
         study: str = "",
         deployed: bool = False,
     ) -> None:
-        self.settings, self.journal, self.state = settings, journal or Journal(), state or State()
+        self.settings = settings
+        self.journal = journal or Journal()
+        self.state = state or State()
         self.mechanism = (PrivateMechanism if settings.noise_multiplier else Mechanism)(settings, self.state)
         self.done = False
         self.pause: Pause | None = None
@@ -81,7 +83,8 @@ class Server:
         self._rejoin_by_s = math.inf
         self._round: Round | None = None
         self._upcoming: BufferedRound | None = None  # FedBuff's next round already has clients in training.
-        self._started, self._start_by_s = False, math.inf
+        self._started = False
+        self._start_by_s = math.inf
         # The checkpoint of a round precedes its evaluation, so a resume repeats one that matters.
         is_needed = settings.best_metric or self._end_reason()
         self._evaluated = (0 if settings.rounds else -1) if is_needed else self.state.round
@@ -133,9 +136,11 @@ class Server:
         state = self.state
         if client in state.revoked:
             state.revoked.remove(client)
-            state.roster_changed, self._roster_saved = True, False
+            state.roster_changed = True
+            self._roster_saved = False
         elif client not in state.clients:
-            state.clients[client], self._roster_saved = len(state.clients), False
+            state.clients[client] = len(state.clients)
+            self._roster_saved = False
         return state.clients[client]
 
     def connect(self, client: str, now: float) -> Outgoing:
@@ -198,7 +203,8 @@ class Server:
         return [each for each in (self._round, self._upcoming) if each]
 
     def _take_outbox(self) -> Outgoing:
-        outgoing, self._context.outbox = self._context.outbox, []
+        outgoing = self._context.outbox
+        self._context.outbox = []
         return outgoing
 
     def _advance(self, now: float) -> Outgoing:
@@ -212,7 +218,8 @@ class Server:
                 self._round.start(now)
             if not self._round.poll(now):
                 break
-            closed, self._round = self._round, None
+            closed = self._round
+            self._round = None
             if closed.wants_check:
                 self._opt_in(closed)
             elif isinstance(closed, TrainingRound):
@@ -231,7 +238,8 @@ class Server:
         if not state.weights:
             expected = min(self.settings.clients, enrolled) if state.revoked else self.settings.clients
         if len(self.connected) >= expected or now >= self._start_by_s:
-            self._started, self._start_by_s = True, math.inf
+            self._started = True
+            self._start_by_s = math.inf
         return self._started
 
     @property
@@ -259,7 +267,8 @@ class Server:
 
     def _next_round(self, now: float) -> Round | None:
         """Return the next round, or None if the run is over or has to wait for clients."""
-        settings, state = self.settings, self.state
+        settings = self.settings
+        state = self.state
         self._rejoin_by_s = math.inf
         if self._preparation.is_due:
             return self._preparation.next_round(self._candidates(), now) if self.connected else None
@@ -287,7 +296,8 @@ class Server:
             self.settings.method.on_revoke(self.state.algorithm)
             self.state.roster_changed = False
         if self.settings.method.asynchronous:
-            upcoming, self._upcoming = self._upcoming, None
+            upcoming = self._upcoming
+            self._upcoming = None
             return upcoming or BufferedRound(self._context, number, now)
         kind = SecureRound if self.settings.secure_aggregation else TrainingRound
         cohort = self.mechanism.sample(self._candidates(), number)
@@ -296,7 +306,8 @@ class Server:
 
     def _opt_in(self, closed: Round) -> None:
         """Discard the round in which a script has asked for the check, as a restart would."""
-        self.state.has_opted_in, self._upcoming = True, None
+        self.state.has_opted_in = True
+        self._upcoming = None
         self.state.repeats += closed.has_trained
         self._preparation.check()
 
@@ -309,9 +320,11 @@ class Server:
         return pause
 
     def _close_training(self, closed: TrainingRound, now: float) -> Pause | None:
-        state, total = self.state, closed.total()
+        state = self.state
+        total = closed.total()
         self._failing.add(closed, total.clients)
-        average, attempt = self.mechanism.average(total, closed.layout), state.attempt
+        average = self.mechanism.average(total, closed.layout)
+        attempt = state.attempt
         if average is None:
             status = "too_few" if total.weight else "empty"
         elif global_model.apply(state, self.settings.method, closed.layout, average, total.updates):
@@ -319,7 +332,8 @@ class Server:
             state.accepted.update({client: closed.task_round(client) for client in total.clients})
         else:
             status = "overflow"
-        reason, verdict = closed.fields.get("reason") or VOID.get(status), Verdict()
+        reason = closed.fields.get("reason") or VOID.get(status)
+        verdict = Verdict()
         if total.updates and not reason:
             self._void.reset()
         elif not self.mechanism.stop_reason() or self.settings.on_void == "skip":
@@ -343,11 +357,13 @@ class Server:
         """Move on to the next round, or to the next attempt at this one."""
         state = self.state
         if status != "applied" and not is_skipped:
-            state.attempt, state.repeats = state.attempt + 1, state.repeats + closed.has_trained
+            state.attempt += 1
+            state.repeats += closed.has_trained
             return
         if is_skipped and self.settings.best_metric and self._evaluated == state.round and state.version:
             self._evaluated = closed.number  # An unchanged model must not use up `patience`.
-        state.round, state.attempt = closed.number, 0
+        state.round = closed.number
+        state.attempt = 0
         if status == "applied":
             state.missed_since = 0
         elif closed.missing or status == "overflow":
@@ -366,11 +382,14 @@ class Server:
         else:
             return None
         if can_go_back:  # The model is still that of the round before, so a resume continues there.
-            state.round, state.missed_since = state.missed_since - 1, 0
+            state.round = state.missed_since - 1
+            state.missed_since = 0
         return pause
 
     def _close_evaluation(self, closed: EvaluationRound, now: float) -> Pause | None:
-        self._evaluated, results, name = closed.number, closed.results(), self.settings.best_metric
+        results = closed.results()
+        self._evaluated = closed.number
+        name = self.settings.best_metric
         if name:
             results["is_best"] = best.consider(self.state, self.settings, closed, results)
             self._save()
@@ -399,10 +418,16 @@ class Server:
 
     def _finish(self, reason: str) -> None:
         state = self.state
-        self.done, self._round, self._upcoming = True, None, None
+        self.done = True
+        self._round = None
+        self._upcoming = None
         self._start_by_s = self._rejoin_by_s = math.inf
         if self.is_paused and not state.version:  # The repair may change the model, the declaration or the data.
-            state.weights, state.statistics, state.agreed, state.frozen, state.adapter = {}, {}, {}, "", ""
+            state.weights = {}
+            state.statistics = {}
+            state.agreed = {}
+            state.frozen = ""
+            state.adapter = ""
         if state.privacy or self.is_paused:  # A late update may have raised ε since the last checkpoint.
             self._save()
         if state.weights:
@@ -417,7 +442,9 @@ class Server:
         self._send_finish(self._candidates())
 
     def _send_finish(self, clients: list[str]) -> None:
-        state, pause, fields = self.state, self.pause, dict[str, Any]()
+        state = self.state
+        pause = self.pause
+        fields = dict[str, Any]()
         if found := best.current(state, self.settings):
             fields = {"best": state.best_weights, "best_round": found.round}
         for client in clients:

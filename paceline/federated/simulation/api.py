@@ -48,11 +48,13 @@ class SimulatedRun(FederatedRun):
         Raises:
             JobError: There is no such client.
         """
-        names, state = self._clients.names, checkpoint.load(self.folder / CHECKPOINT)
+        names = self._clients.names
+        state = checkpoint.load(self.folder / CHECKPOINT)
         name = names[int(client)] if client in range(len(names)) else client
         if not isinstance(name, str) or name not in state.clients:
             raise JobError(f"no client {client!r}", f"give an index below {len(names)}, or a name like {names[0]!r}")
-        index, accepted = state.clients[name], state.accepted.get(name, 0)
+        index = state.clients[name]
+        accepted = state.accepted.get(name, 0)
         fields = state.round, index, state.weights, accepted, state.run, state.frozen
         task = Finish(self.settings.for_clients(), *fields, statistics=state.statistics)
         with self._clients.loaded():

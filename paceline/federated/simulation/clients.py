@@ -85,8 +85,11 @@ class Clients:
     @contextlib.contextmanager
     def loaded(self) -> Iterator[None]:
         """Load the script and set the process up for it. Afterwards, restore the caller's global state."""
-        argv, path, main = sys.argv, sys.path[:], sys.modules["__main__"]
-        threads, random_states = torch.get_num_threads(), rng_state.states()
+        argv = sys.argv
+        path = sys.path[:]
+        main = sys.modules["__main__"]
+        threads = torch.get_num_threads()
+        random_states = rng_state.states()
         stack = contextlib.ExitStack()
         try:
             stack.enter_context(partitions.by_default(self.settings.dirichlet))
@@ -103,7 +106,9 @@ class Clients:
             yield
         finally:
             stack.close()
-            sys.argv, sys.path[:], sys.modules["__main__"] = argv, path, main
+            sys.argv = argv
+            sys.path[:] = path
+            sys.modules["__main__"] = main
             torch.set_num_threads(threads)
             rng_state.restore(random_states)
             self._sites.clear()
@@ -125,7 +130,8 @@ class Clients:
 
     def answer(self, index: int, message: Any, store: Store | None = None) -> Reply:
         if message.round != self._round:
-            self._round, self._sites = message.round, {}
+            self._round = message.round
+            self._sites = {}
         site = self._sites.get(index) or self.site(index, store)
         if self.has_phases:
             self._sites[index] = site

@@ -18,7 +18,8 @@ from paceline.federated.simulation.clients import Clients, Problem, Reply, Reque
 
 logger = logging.getLogger(__name__)
 
-BATCH_CLIENTS, BATCH_BYTES = 64, 32 << 20
+BATCH_CLIENTS = 64
+BATCH_BYTES = 32 << 20
 """Limits on the tasks that a process of a pool gets at once."""
 
 MAX_FAILURES = 100
@@ -38,7 +39,10 @@ class Driver:
     """Runs one simulation. Arrival times depend only on the seed, so it does not matter where `run` computes."""
 
     def __init__(self, server: Server, clients: Clients, run: Callable[[list[Request]], list[Reply]]) -> None:
-        self._server, self._names, self._options, self._run = server, clients.names, clients.options, run
+        self._server = server
+        self._names = clients.names
+        self._options = clients.options
+        self._run = run
         self._now = 0.0
         self._arrivals: list[Arrival] = []
         self._numbers = itertools.count()
@@ -70,17 +74,20 @@ class Driver:
         for name, message in outgoing:
             if isinstance(message, m.Finish):
                 continue
-            index, seconds = self._server.state.clients[name], 0.0
+            index = self._server.state.clients[name]
+            seconds = 0.0
             if isinstance(message, m.Train):
                 task = (index, message.round, *([message.attempt] if message.attempt else []))
                 seconds = self._training_s(task)
                 if (rate := self._options.dropout) and (draw := self._uniform("dropout", *task)) < rate:
-                    seconds, message = seconds * draw / rate, None
+                    seconds = seconds * draw / rate
+                    message = None
             if seconds <= (self._server.settings.deadline_s or math.inf):  # A late update is not worth computing.
                 heapq.heappush(self._arrivals, Arrival(self._now + seconds, next(self._numbers), index, message))
 
     def _training_s(self, task: tuple[int, ...]) -> float:
-        options, seconds = self._options, self._options.client_s
+        options = self._options
+        seconds = self._options.client_s
         if options.stragglers and self._uniform("straggler", task[0]) < options.stragglers:
             seconds *= options.slowdown
         if options.jitter:
@@ -93,7 +100,8 @@ class Driver:
         return (int.from_bytes(digest[:6]) + 0.5) / 2**48
 
     def _deliver(self, arrival: Arrival) -> Outgoing:
-        self._now, name = arrival.time_s, self._names[arrival.client]
+        self._now = arrival.time_s
+        name = self._names[arrival.client]
         if arrival.message is None:
             return self._server.drop(name, self._now, "disconnected")
         if arrival.number not in self._replies:

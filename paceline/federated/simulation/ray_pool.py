@@ -30,7 +30,8 @@ def actors(clients: Clients) -> Iterator[pool.Exchange]:
         raise JobError("ray is not installed", "pip install '.[ray]' in paceline's clone") from None
     if not ray.is_initialized():
         ray.init()
-    options, shared = clients.options, ray.put(dataclasses.replace(clients))  # The copy lacks the loaded script.
+    options = clients.options
+    shared = ray.put(dataclasses.replace(clients))  # The copy lacks the loaded script.
     needs = {"num_cpus": options.threads, "num_gpus": options.gpus}
     actor = ray.remote(**needs, max_restarts=-1, max_task_retries=RETRIES, scheduling_strategy="SPREAD")(_Actor)
     started = [actor.remote() for _ in range(options.processes)]
@@ -80,7 +81,8 @@ class _Actor:
                 os.environ["CUDA_VISIBLE_DEVICES"] = ""
             self._clients = ray.get(reference[0])
             self._lifetime.enter_context(self._clients.loaded())
-        before, changes = _decode(stores), []
+        before = _decode(stores)
+        changes = []
         for index, records in before.items():
             self._stores.setdefault(index, {}).update(records)
         replies = pool.answer_all(self._clients, requests, self._stores)

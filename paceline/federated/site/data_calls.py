@@ -28,7 +28,8 @@ class DataCalls:
     """
 
     def __init__(self, task: m.Task, min_count: int) -> None:
-        self._task, self._min_count = task, min_count
+        self._task = task
+        self._min_count = min_count
         self.declaration = declaration.Declaration()
         self.query: m.Query | None = None
         self.words: np.ndarray | None = None
@@ -40,11 +41,13 @@ class DataCalls:
         if not self._may_declare:
             raise ScriptError("declare() came too late", "call it once, before statistics() and prepare()")
         self._require_check()
-        self.declaration, self._may_declare = declared, False
+        self.declaration = declared
+        self._may_declare = False
 
     def verify(self, adapter: str | None = None) -> None:
         """Raise MismatchError unless the declaration, and the adapter if it is known, are those of the check."""
-        self._may_declare, agreed = False, self._task.agreed
+        self._may_declare = False
+        agreed = self._task.agreed
         own = declaration.agreement(self.declaration, adapter or "") if agreed else {}
         has_adapter = adapter is not None and not isinstance(self._task, m.Summarize)
         for part in ("columns", "labels", "units", *["adapter"] * has_adapter):

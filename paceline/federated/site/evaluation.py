@@ -14,7 +14,8 @@ from paceline.utils.log import notice
 from paceline.utils.torch_private import version_of
 
 MAX_ALWAYS_COMPARED = 10**6
-SUFFIX, NEW_LAYERS = "_after_local_training", "_with_new_local_layers"
+SUFFIX = "_after_local_training"
+NEW_LAYERS = "_with_new_local_layers"
 TRAINED = (
     "the script has changed {} during an evaluation, so its later metrics, listed with the suffix "
     f"{SUFFIX}, are not the global model's. Unless you mean that, skip the training while worker.evaluating"
@@ -35,7 +36,9 @@ class Reports:
         self._is_evaluation = is_evaluation
         self._loaded: list[tuple[str, Tensor, Tensor]] = []
         self._stamp: int | None = None
-        self.suffix, self._names, self._is_large = "", set[str](), False
+        self.suffix = ""
+        self._names = set[str]()
+        self._is_large = False
 
     def watch(self, tensors: ModelTensors, loaded: m.Tensors) -> None:
         """Remember the values that `prepare` has loaded. An embedding with `max_norm` changes when it is read."""
@@ -93,7 +96,8 @@ class Reports:
 
 def _has_values(live: Tensor, value: Tensor) -> bool:
     """A cast to another type, such as half precision, does not count as a change."""
-    now, before = live.detach().cpu(), value.to(live.dtype)
+    now = live.detach().cpu()
+    before = value.to(live.dtype)
     return now.equal(before) or (now.shape == before.shape and bool(((now == before) | (before != before)).all()))
 
 

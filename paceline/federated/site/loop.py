@@ -41,8 +41,11 @@ class LocalLoop:
     def __init__(
         self, round: int, max_epochs: int, max_steps: int, is_training: bool, is_dry_run: bool = False
     ) -> None:
-        self.max_epochs, self.max_steps, self.is_training = max_epochs, max_steps, is_training
-        self.is_dry_run, self.has_tried_step = is_dry_run, False
+        self.max_epochs = max_epochs
+        self.max_steps = max_steps
+        self.is_training = is_training
+        self.is_dry_run = is_dry_run
+        self.has_tried_step = False
         self.steps = 0
         """The steps of the optimizer that has made the most."""
         self.counted_epochs = 0
@@ -108,7 +111,8 @@ class LocalLoop:
         self._passes += self._pass_ended and self._pass_stepped
         self._pass_ended = self._pass_stepped = False
         self._unstepped_batches = count = 0
-        counts_rows, self._is_iterating = self._examples() is None, True
+        counts_rows = self._examples() is None
+        self._is_iterating = True
         try:
             for count, batch in enumerate(self._rotated() if self.is_training else (), 1):
                 self._batches += 1
@@ -130,7 +134,8 @@ class LocalLoop:
         """Count a batch of a loader that a library reads, which has `length` batches."""
         self._batches += 1
         self._unstepped_batches += 1
-        self._length, self._longest_pass = length, self._batches
+        self._length = length
+        self._longest_pass = self._batches
         self._batch_weights[self._batches] = weight
 
     def add_weight(self, amount: float) -> None:
@@ -230,7 +235,8 @@ class LocalLoop:
             self._steps_of[id(optimizer)] += 1
             self.steps = max(self._steps_of.values())
             self._stepped_batches += self._unstepped_batches
-            self._unstepped_batches, self._pass_stepped = 0, True
+            self._unstepped_batches = 0
+            self._pass_stepped = True
 
     def _exit(self) -> NoReturn:
         if self.is_training and not (self.stop_requested or self.is_dry_run):
@@ -244,7 +250,8 @@ class ClientLoop(LibraryLoop):
 
     def __init__(self, loop: LocalLoop, cleanup: contextlib.ExitStack) -> None:
         super().__init__(cleanup)
-        self._loop, self.round = loop, loop.round
+        self._loop = loop
+        self.round = loop.round
 
     def begin_pass(self) -> bool:
         self._loop.check_open()
@@ -266,7 +273,8 @@ class LocalLoader(LoaderView):
     """The script's loader, ended by the round's limits. Without gradients, as in `worker.evaluate`, it has no limit."""
 
     def __init__(self, loop: LocalLoop) -> None:
-        self._loop, self._loader = loop, loop.loader
+        self._loop = loop
+        self._loader = loop.loader
 
     def __iter__(self) -> Iterator[Any]:
         is_current = self._loader is self._loop.loader  # Opacus's loader takes its place.

@@ -34,14 +34,16 @@ class Charge:
     """
 
     def __init__(self, session: Session, update: Update, limits: Limits, store: LedgerStore, has_folder: bool) -> None:
-        settings, steps = session.settings, _private_steps(session, update)
+        settings = session.settings
+        steps = _private_steps(session, update)
         self._store = store
         account = store.read(session.task)
         folder = account.ledger_id
         ledgers = account.ledgers
         if session.uses_opacus or limits.max_epsilon:
             store.explain(account)
-        self.update, self.epsilon = update, math.inf
+        self.update = update
+        self.epsilon = math.inf
         if steps or settings.noise_multiplier:
             if name := _changed_buffer(session, update):
                 what = f"training has changed the buffer {name}, which differential privacy does not cover"
@@ -110,7 +112,8 @@ def _check_untainted(ledgers: Ledgers, session: Session, limits: Limits) -> None
 
 def _private_steps(session: Session, update: Update) -> Mapping[Release, int]:
     """Return the steps of Opacus, after checking that nothing else has trained the model."""
-    dp_sgd, tensors = session.dp_sgd, session.tensors
+    dp_sgd = session.dp_sgd
+    tensors = session.tensors
     if dp_sgd is None or not dp_sgd.has_optimizer:
         if any(hasattr(each, "summed_grad") for each in tensors.parameters.values()):
             fix = "import opacus at the top of the script, and prepare its optimizer or call make_private() later"

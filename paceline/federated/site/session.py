@@ -65,11 +65,16 @@ class Session:
         log: EventLog | None,
         min_count: int = 1,
     ) -> None:
-        self.task, self.settings, self.state, self.seeds, self.log = task, settings, state, seed, log
+        self.task = task
+        self.settings = settings
+        self.state = state
+        self.seeds = seed
+        self.log = log
         is_dry_run = isinstance(task, m.Check | m.Summarize) and settings.rounds > 0
         is_training = is_dry_run or isinstance(task, m.Train)
         self.loop = LocalLoop(task.round, settings.local_epochs, settings.local_steps, is_training, is_dry_run)
-        self.data_calls, self.reports = DataCalls(task, min_count), Reports(isinstance(task, m.Evaluate))
+        self.data_calls = DataCalls(task, min_count)
+        self.reports = Reports(isinstance(task, m.Evaluate))
         self.cleanup = contextlib.ExitStack()
         self.dp_sgd: DpSgd | None = None
         self.is_prepared = False
@@ -102,7 +107,8 @@ class Session:
                 if self.loop.loader is not None:
                     raise DataError("prepare() got several loaders", "prepare the training loader only")
                 prepared[position] = self.loop.watch_loader(each)
-        task, method = self.task, self.settings.method
+        task = self.task
+        method = self.settings.method
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         keep_local(layers := sync_layers(model), self.cleanup)
         if any(layer.training for layer in layers):
@@ -160,7 +166,8 @@ class Session:
 
     def result(self) -> tuple[m.Update, State]:
         """Return the uncompressed update, and the state that goes with it."""
-        task, settings = self.task, self.settings
+        task = self.task
+        settings = self.settings
         tensors = ModelTensors(self.tensors.model, settings.local_layers, task.weights)  # Modules may rebind buffers.
         self._check(tensors)
         delta = {name: each.detach().cpu() - task.weights[name] for name, each in tensors.parameters.items()}
@@ -199,7 +206,9 @@ class Session:
         return {"tensors": shapes_of(tensors.shared), "frozen": tensors.frozen_digests(), "adapter": self.adapter}
 
     def _load(self, owner: nn.Module) -> None:
-        tensors, weights, local = self._tensors, self.task.weights, dict[str, torch.Tensor]()
+        tensors = self._tensors
+        weights = self.task.weights
+        local = dict[str, torch.Tensor]()
         if isinstance(self.task, m.Train) or not self.settings.rounds:
             built = {name: each for name, each in tensors.buffers.items() if not name.endswith(RUNNING_STATISTICS)}
             self._replaced = [

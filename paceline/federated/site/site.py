@@ -90,13 +90,20 @@ class Site:
         script_file: str | os.PathLike[str] | None = None,
         known_folders: KnownFolders | None = None,
     ) -> None:
-        self.name, self.limits, self._local_rank = name, limits or boundary.Limits(), local_rank
+        self.name = name
+        self.limits = limits or boundary.Limits()
+        self._local_rank = local_rank
         self.folder = None if folder is None else Path(folder).absolute()
         self.store: Store = store if store is not None else FileStore(self.folder / "state") if self.folder else {}
         self.error: Exception | None = None
         self.epsilon = math.inf
-        self._train, self._data, self._args, self._seed = train, data, args or {}, seed
-        self.refusal, self._server, self._study = "", server, ""
+        self._train = train
+        self._data = data
+        self._args = args or {}
+        self._seed = seed
+        self.refusal = ""
+        self._server = server
+        self._study = ""
         self.model_file: Path | None = None
         self._hashes = {
             "script": script_hash.file_hash(script_file) if script_file else "",
@@ -125,7 +132,8 @@ class Site:
         except Interrupted:
             raise
         except Exception as error:
-            self.error, answers = error, [boundary.failure(message.round, error)]
+            self.error = error
+            answers = [boundary.failure(message.round, error)]
             if log is not None:
                 log.write_error(error)
         if log is not None:
@@ -145,9 +153,12 @@ class Site:
         """Log the start of a study, and the server's notices."""
         if self._log is None and not self._server:
             return
-        study, is_new = study_folder.name_of(task), study_folder.name_of(task) != self._study
+        study = study_folder.name_of(task)
+        is_new = study_folder.name_of(task) != self._study
         if is_new:
-            self._study, self.refusal, self.model_file = study, "", None
+            self._study = study
+            self.refusal = ""
+            self.model_file = None
         if is_new and self._server and self._log is not None:
             chosen = {"settings": task.settings, "args": task.args}
             self._log.write("study", study=study, server=self._server, **self._hashes, **chosen)
@@ -194,7 +205,8 @@ class Site:
 
     def _describe(self, task: m.Check, settings: Settings) -> m.Description:
         session = self._run(task, settings, StateHistory(self.store, task).accepted)
-        calls, fields = session.data_calls, dict[str, Any](self._hashes, has_budget=self._has_budget(session))
+        calls = session.data_calls
+        fields = dict[str, Any](self._hashes, has_budget=self._has_budget(session))
         if calls.query is not None:
             boundary.admit(m.Summarize(task.settings, cohort=settings.clients), settings, self.limits, self._args)
         elif settings.rounds or session.is_prepared or not task.statistics:
@@ -226,7 +238,8 @@ class Site:
         """Write the study's results. Only a study that has trained replaces the model at the top of the folder."""
         if self.folder is None or task.paused or not (task.weights or task.statistics):
             return
-        folder, history = study_folder.create(self.folder, task), StateHistory(self.store, task)
+        folder = study_folder.create(self.folder, task)
+        history = StateHistory(self.store, task)
         if not task.weights:
             statistics.write(folder, task.run, Declaration(), task.statistics)
             self.model_file = folder / statistics.FILE

@@ -31,7 +31,8 @@ class FileStore:
     """Stores each record as a safetensors file in a private folder. With `synced`, a write survives a power failure."""
 
     def __init__(self, folder: str | os.PathLike[str], synced: bool = True) -> None:
-        self._folder, self._synced = folder, synced
+        self._folder = folder
+        self._synced = synced
 
     def get(self, key: str) -> Any:
         path = f"{os.fspath(self._folder)}/{key}.safetensors"
@@ -60,7 +61,8 @@ class StateHistory:
     """
 
     def __init__(self, store: Store, task: Task) -> None:
-        self._store, self._task = store, task
+        self._store = store
+        self._task = task
         self._key = _key_of(task.run)
         self._states: dict[int, State] = store.get(self._key) or {}
         self.accepted: State = {}
@@ -83,7 +85,8 @@ class StateHistory:
         if self._task.accepted and not self._states and (state.get("local") or state.get("algorithm")):
             notice("this site has no state from its earlier rounds, so it starts afresh. Was its folder moved?")
         if self._states or any(state.values()):
-            task, local = self._task, self.at_best.get("local")
+            task = self._task
+            local = self.at_best.get("local")
             best = {task.accepted_at_best: {"local": local}} if local else {}
             self._store[self._key] = best | {task.accepted: self.accepted, task.round: state}
 

@@ -8,7 +8,9 @@ from paceline.errors import SaveError
 from paceline.federated.messages import Task
 from paceline.utils.atomic_files import link
 
-STUDIES, MODEL, BEST = "studies", "model.safetensors", "best.safetensors"
+STUDIES = "studies"
+MODEL = "model.safetensors"
+BEST = "best.safetensors"
 
 
 def name_of(task: Task) -> str:

@@ -51,14 +51,18 @@ class FederatedWorker(BaseWorker):
     """
 
     def __init__(self, session: Session, name: str, data: Any, args: dict[str, Any], local_rank: int = 0) -> None:
-        self.name, self.data, self.args, self.local_rank = name, data, args, local_rank
+        self.name = name
+        self.data = data
+        self.args = args
+        self.local_rank = local_rank
         self.index = self.rank = self.data_rank = session.task.index
         self.record_weight = session.loop.add_weight
         self.round = session.task.round
         self.evaluating = isinstance(session.task, m.Evaluate)
         self.checking = isinstance(session.task, m.Check | m.Summarize)
         self.seed = session.seeds.setup + self.index
-        self._session, self._loop = session, session.loop
+        self._session = session
+        self._loop = session.loop
         self._has_evaluated = False
 
     @functools.cached_property
@@ -184,7 +188,8 @@ class FederatedWorker(BaseWorker):
         Returns:
             An iterator over epoch numbers. An evaluation gets only the last, so code at an epoch's end runs once.
         """
-        loop, numbers = self._loop, range(*bounds or [self._loop.max_epochs or self._loop.max_steps or 1])
+        loop = self._loop
+        numbers = range(*bounds or [self._loop.max_epochs or self._loop.max_steps or 1])
         for epoch in numbers[-1:] if self.evaluating else numbers:
             if loop.stopped:
                 return

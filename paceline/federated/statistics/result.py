@@ -102,7 +102,8 @@ class Inherited(NamedTuple):
 
 
 def from_pooled(pooled: Pooled) -> Statistics:
-    query, cells = pooled.query, np.array(pooled.cells, np.int64)
+    query = pooled.query
+    cells = np.array(pooled.cells, np.int64)
     if query.classes:
         return Statistics(cells, np.empty(0), np.empty(0), None, None, query.classes, pooled.clients, pooled.withheld)
     count = np.array(pooled.count, np.int64).reshape(query.shape)

@@ -16,9 +16,12 @@ import numpy as np
 from paceline.errors import DataError, FrameError
 from paceline.federated.messages import Pooled, Query
 
-MAX_COLUMNS, MAX_CELLS = 100_000, 1_000_000
-MAX_VALUE, MAX_COUNT = 1e25, 2**53
-DIGITS, SCALE = 12, 2**160
+MAX_COLUMNS = 100_000
+MAX_CELLS = 1_000_000
+MAX_VALUE = 1e25
+MAX_COUNT = 2**53
+DIGITS = 12
+SCALE = 2**160
 COLUMN_WORDS = 1 + 2 * DIGITS
 
 
@@ -74,7 +77,9 @@ def encode(query: Query, batches: Iterable[np.ndarray], min_count: int) -> np.nd
             raise DataError(what, "mark missing values with NaN, which is left out")
         for column, values in zip(columns, batch.T, strict=True):
             column.add(values[~np.isnan(values)])
-    moments, cells, is_withheld = [], [], False
+    moments = []
+    cells = []
+    is_withheld = False
     for column in columns:
         shown = _without_small_cells(column.cells, column.count - int(column.cells.sum()), min_count)
         is_shown = column.count >= min_count
@@ -89,10 +94,12 @@ def decode(query: Query, words: np.ndarray, clients: int) -> Pooled:
     if words.shape != (size_of(query),) or words.dtype != np.int64:
         raise FrameError(f"the statistics are not {size_of(query)} integers")
     end = 1 + columns_of(query) * COLUMN_WORDS
-    moments, cells = words[1:end].reshape(-1, COLUMN_WORDS), words[end:]
+    moments = words[1:end].reshape(-1, COLUMN_WORDS)
+    cells = words[end:]
     if words.min() < 0 or words.max() > MAX_COUNT or words[0] > clients:
         raise FrameError("the statistics have an impossible count")
-    means, variances = [], []
+    means = []
+    variances = []
     for count, *digits in moments.tolist():
         mean, squares = (_number(part) / (count or 1) for part in (digits[:DIGITS], digits[DIGITS:]))
         means.append(float(mean))
@@ -102,15 +109,19 @@ def decode(query: Query, words: np.ndarray, clients: int) -> Pooled:
 
 class _Column:
     def __init__(self, edges: tuple[float, ...]) -> None:
-        self.count, self.sum, self.squares = 0, Fraction(), Fraction()
-        self.cells, self._edges = np.zeros(max(len(edges) - 1, 0), np.int64), edges
+        self.count = 0
+        self.sum = Fraction()
+        self.squares = Fraction()
+        self.cells = np.zeros(max(len(edges) - 1, 0), np.int64)
+        self._edges = edges
 
     def add(self, values: np.ndarray) -> None:
         if not len(values):
             return
         # Deviations from a value near the mean keep their precision, and the shift is undone exactly.
         deviations = values - (shift := values[0] + (values - values[0]).mean())
-        centre, total = Fraction(shift), Fraction(deviations.sum())
+        centre = Fraction(shift)
+        total = Fraction(deviations.sum())
         self.count += len(values)
         self.sum += len(values) * centre + total
         self.squares += len(values) * centre**2 + 2 * centre * total + Fraction(np.square(deviations).sum())

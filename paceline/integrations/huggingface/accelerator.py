@@ -129,7 +129,8 @@ class Accelerator(WorkerAccelerator):
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         """Let a scheduler advance once in each step, unless its length is scaled by `num_processes`, as for DDP."""
-        prepared, products = super().prepare_scheduler(scheduler), getattr(self.num_processes, "products", ())
+        prepared = super().prepare_scheduler(scheduler)
+        products = getattr(self.num_processes, "products", ())
         if self.worker.job.scheduler_steps == "per_worker":
             return prepared
         lengths = [number for number in numbers_in(vars(prepared.scheduler)) if number > 1]
@@ -231,7 +232,8 @@ class Accelerator(WorkerAccelerator):
 
     def check_trigger(self) -> bool:
         """Return whether any worker has called `set_trigger`."""
-        is_set, self.flag_tensor = self.flag_tensor is not None and bool(self.flag_tensor), None
+        is_set = self.flag_tensor is not None and bool(self.flag_tensor)
+        self.flag_tensor = None
         return any(self._lockstep.gather("check_trigger", any(self._lockstep.loop.from_all_ranks(is_set))).values())
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:

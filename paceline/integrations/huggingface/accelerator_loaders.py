@@ -41,8 +41,10 @@ class TrainingLoader(ShardedLoader):
     def __init__(self, loader: Any, lockstep: Lockstep, split_batches: bool, checkpoints: LoopCheckpoints) -> None:
         super().__init__(loader, lockstep, split_batches)
         self._is_exhausted = self._is_in_pass = False
-        self._drawn, self._saved_order = 0, ""
-        self._checkpoints, self._retries = checkpoints, RetryDetector()
+        self._drawn = 0
+        self._saved_order = ""
+        self._checkpoints = checkpoints
+        self._retries = RetryDetector()
         self.open_pass = checkpoints.batches
         checkpoints.follow(self)
 
@@ -58,7 +60,8 @@ class TrainingLoader(ShardedLoader):
         self._checkpoints.check_not_ahead(state["epoch"], state["batches"])
         self.seed = state["seed"]
         self.seek(0, state["epoch"], [])
-        self.skipped, self._loader.iteration = state["batches"], state["epoch"]
+        self.skipped = state["batches"]
+        self._loader.iteration = state["epoch"]
         self._saved_order = state.get("order", "") if self.skipped else ""
 
     def skip_epoch(self) -> None:
@@ -105,10 +108,12 @@ class TrainingLoader(ShardedLoader):
             for batch in _as_active(self, super().__iter__()):
                 if lockstep.worker.stopped:
                     break
-                lockstep.batch, lockstep.has_read_in_full = self.pending[-1], False
+                lockstep.batch = self.pending[-1]
+                lockstep.has_read_in_full = False
                 if self._saved_order not in ("", self.digest):
                     raise DataError(*OTHER_ORDER)
-                self._drawn, self._saved_order = self._drawn + 1, ""
+                self._drawn += 1
+                self._saved_order = ""
                 if consumed is not None:
                     yield from self._checkpoints.dummies(batch, consumed, length=self.length_if_known())
                     consumed = None

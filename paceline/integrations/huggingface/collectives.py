@@ -47,7 +47,8 @@ class WorkerAccelerator(accelerate.Accelerator):
         built.dataloader_config.dispatch_batches = False
 
     def _connect(self, lockstep: Lockstep, divide_evaluation: bool | None) -> None:
-        self._lockstep, self._divide_evaluation = lockstep, divide_evaluation
+        self._lockstep = lockstep
+        self._divide_evaluation = divide_evaluation
         self._is_alone = lockstep.world == 1
         self.is_building_training_loader = False
         self.worker = lockstep.worker
@@ -88,12 +89,15 @@ class WorkerAccelerator(accelerate.Accelerator):
 
         Nothing is gathered meanwhile, because a pass over such a loader covers all rows. TRL 0 makes one for DPO.
         """
-        self.is_building_training_loader, self._is_alone, was_alone = True, True, self._is_alone
+        was_alone = self._is_alone
+        self.is_building_training_loader = True
+        self._is_alone = True
         try:
             with process_state.as_one_process():
                 yield
         finally:
-            self.is_building_training_loader, self._is_alone = False, was_alone
+            self.is_building_training_loader = False
+            self._is_alone = was_alone
 
     def start_training(self, models: Sequence[nn.Module], wrappers: Sequence[Any]) -> None:
         """Start training together, and put the prepared optimizers into accelerate's `wrappers`."""
@@ -134,12 +138,15 @@ class WorkerAccelerator(accelerate.Accelerator):
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         """Like `gather`, but return what one process would for each example, exactly once. Lists are joined too."""
-        evaluated, batch = self._lockstep.evaluated, self._lockstep.batch
+        evaluated = self._lockstep.evaluated
+        batch = self._lockstep.batch
         if self._is_alone or (evaluated is not None and evaluated.is_shared):
             self._note_gather(input_data)
             with process_state.as_one_process():
                 return accelerate.Accelerator.gather_for_metrics(self, input_data, use_gather_object)
-        is_objects, state, rows = use_gather_object or not _holds_only_tensors(input_data), self.gradient_state, None
+        is_objects = use_gather_object or not _holds_only_tensors(input_data)
+        state = self.gradient_state
+        rows = None
         if state.end_of_dataloader and state.remainder > 0 and (evaluated is None or evaluated.is_last):
             rows = batch.examples if evaluated is None else state.remainder
         if is_objects:
@@ -163,7 +170,8 @@ class WorkerAccelerator(accelerate.Accelerator):
 
     def _of_all(self, name: str, data: Any, with_filler: bool, is_objects: bool = False) -> list[Any]:
         """Return the `data` of each worker that has computed it from examples of its own."""
-        lockstep, evaluated = self._lockstep, self._lockstep.evaluated
+        lockstep = self._lockstep
+        evaluated = self._lockstep.evaluated
         if self._is_alone or (evaluated is not None and evaluated.is_shared):
             self._note_gather(data if name == "gather" else None)
             return [data]
@@ -190,7 +198,8 @@ class WorkerAccelerator(accelerate.Accelerator):
     @contextlib.contextmanager
     def _gathered_once(self) -> Iterator[None]:
         """In and after an evaluation, let accelerate's functions `gather` and `gather_object` count each row once."""
-        lockstep, originals = self._lockstep, (operations._gpu_gather, operations._gpu_gather_object)
+        lockstep = self._lockstep
+        originals = (operations._gpu_gather, operations._gpu_gather_object)
 
         def gather(tensor: Any) -> Any:
             if lockstep.evaluated is None and not lockstep.has_read_in_full:
@@ -202,7 +211,8 @@ class WorkerAccelerator(accelerate.Accelerator):
                 return originals[1](items)
             return [item for part in self._of_all("gather_object", items, True, is_objects=True) for item in part]
 
-        operations._gpu_gather, operations._gpu_gather_object = gather, gather_object
+        operations._gpu_gather = gather
+        operations._gpu_gather_object = gather_object
         yield
         operations._gpu_gather, operations._gpu_gather_object = originals
 

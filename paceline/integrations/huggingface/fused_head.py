@@ -21,7 +21,8 @@ def call_head(model: nn.Module) -> None:
 
 
 def _divide(model: Any, fused: Any) -> None:
-    head, linear = model.get_output_embeddings(), model.get_output_embeddings().forward
+    head = model.get_output_embeddings()
+    linear = model.get_output_embeddings().forward
 
     def score(hidden: Tensor, **targets: Any) -> Any:
         if not targets:
@@ -44,4 +45,5 @@ def _divide(model: Any, fused: Any) -> None:
         count = scores.label_mask.sum().clamp(min=1) if count is None else count
         return type(scores)(loss=-scores.log_probs.sum() / count, **scores)
 
-    head.forward, model.forward = score, types.MethodType(forward, model)
+    head.forward = score
+    model.forward = types.MethodType(forward, model)

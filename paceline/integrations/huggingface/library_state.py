@@ -44,7 +44,8 @@ class TrainerProgress:
         return found
 
     def state_dict(self) -> dict[str, Any]:
-        trainer, callbacks = self._trainer, self._callbacks(ExportableState)
+        trainer = self._trainer
+        callbacks = self._callbacks(ExportableState)
         return {
             "epoch": self.epoch,
             "accumulation": trainer.args.gradient_accumulation_steps,
@@ -56,7 +57,8 @@ class TrainerProgress:
 
     def load_progress(self, state: dict[str, Any]) -> None:
         """Restore `TrainerState` early, because progress bars and loggers read it when training begins."""
-        trainer, step = self._trainer, state["progress"]["global_step"]
+        trainer = self._trainer
+        step = state["progress"]["global_step"]
         if step >= trainer.state.max_steps:
             raise ScriptError(f"The run was saved at step {step} of now {trainer.state.max_steps}", "train for longer")
         vars(trainer.state).update(state["progress"])

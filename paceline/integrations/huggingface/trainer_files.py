@@ -51,7 +51,8 @@ class TrainerFiles(Base):
 
     def _save_on_all_ranks(self, *args: Any, **kwargs: Any) -> Any:
         """Let every rank join the writer's `_save`, which older versions of Transformers call only there."""
-        outer, self._has_saved = self._has_saved, False  # push_to_hub() calls this method again.
+        outer = self._has_saved  # push_to_hub() calls this method again.
+        self._has_saved = False
         result = super().save_model(*args, **kwargs)
         if not self._has_saved:
             self._save_together(False, None)
@@ -121,7 +122,8 @@ class TrainerFiles(Base):
             yield str(folder)
 
     def _load_rng_state(self, checkpoint: Any) -> None:
-        file, rank = Path(checkpoint, RANDOM_STATES), self._lockstep.rank
+        file = Path(checkpoint, RANDOM_STATES)
+        rank = self._lockstep.rank
         if file.exists() and rank < len(states := state_dicts.read(file)):
             rng_state.restore(states[rank])
         elif rank == 0:

@@ -69,7 +69,8 @@ class PacelineCallback(keras.callbacks.Callback):
     def __init__(self, worker: BaseWorker, keep: Sequence[Any] = ()) -> None:
         super().__init__()
         combinations.require("Keras", worker.job)
-        self._worker, self._kept = worker, list(keep)
+        self._worker = worker
+        self._kept = list(keep)
         self._is_federated = isinstance(worker, FederatedWorker)
         self._pass: Iterator[int] | None = None
         self._drawn: int | None = None
@@ -79,7 +80,8 @@ class PacelineCallback(keras.callbacks.Callback):
         self._trained_examples = self._validated_examples = 0.0
 
     def on_train_begin(self, logs: Any = None) -> None:
-        model, worker = self.model, self._worker
+        model = self.model
+        worker = self._worker
         if worker.version >= 0:
             raise ScriptError("this worker has already called fit() or prepare()", "start another run for each fit()")
         self._torch_copy = TorchCopy(model)
@@ -109,7 +111,8 @@ class PacelineCallback(keras.callbacks.Callback):
             notice(MID_EPOCH)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        self._step, self._trained_examples = 0, 0.0
+        self._step = 0
+        self._trained_examples = 0.0
         if self._pass is None:
             self._torch_copy.take_edits()
             self._load()
@@ -132,7 +135,8 @@ class PacelineCallback(keras.callbacks.Callback):
         self._iterations = int(read(model.optimizer.iterations))
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        model, self._is_in_step = self.model, False
+        model = self.model
+        self._is_in_step = False
         self._draw()
         if self._drawn is not None and self._drawn <= self._step:
             self._contribute(model)
@@ -185,13 +189,15 @@ class PacelineCallback(keras.callbacks.Callback):
         self._torch_copy.take_step(lr)
         self._sgd.step()
         self._sgd.zero_grad()
-        self._drawn, self._has_trained = None, True
+        self._drawn = None
+        self._has_trained = True
         self._load_updates(own=1)
 
     def _open_epoch(self) -> None:
         if (epoch := next(self._epochs, None)) is not None and not self._worker.stopped:
             self._numbers.is_open = True
-            self._epoch, self._pass = epoch, iter(self._loader)
+            self._pass = iter(self._loader)
+            self._epoch = epoch
 
     def _draw(self) -> None:
         if self._drawn is None and self._pass is not None:
@@ -227,8 +233,11 @@ class PacelineCallback(keras.callbacks.Callback):
 
     def _load_updates(self, own: int) -> None:
         """Load new weights. In a synchronous run, also align the optimizer, which took part in `own` of the updates."""
-        worker, job, optimizer = self._worker, self._worker.job, self.model.optimizer
-        before, updates = dict(self._torch_copy.loaded), worker.version - self._version
+        worker = self._worker
+        job = self._worker.job
+        optimizer = self.model.optimizer
+        before = dict(self._torch_copy.loaded)
+        updates = worker.version - self._version
         self._load()
         is_synchronous = isinstance(job.when, BSP) and job.via in ("servers", "allreduce")
         if not is_synchronous or worker.steps_locally or self.model.steps_per_execution > 1:

@@ -32,7 +32,8 @@ def shard(worker: BaseWorker, data: Any) -> Any:
     if isinstance(worker, FederatedWorker):
         return data
     combinations.require("Keras's shard()", worker.job)
-    rank, world = worker.rank, worker.world
+    rank = worker.rank
+    world = worker.world
     if (tf := sys.modules.get("tensorflow")) is not None and isinstance(data, tf.data.Dataset):
         _check_length(int(data.cardinality()), world)
         return data.shard(world, rank)

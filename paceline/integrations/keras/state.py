@@ -36,8 +36,11 @@ class FitState:
     def __init__(self, model: Any, callbacks: Sequence[Any], rank: int) -> None:
         self.initial_epoch = 0
         self.pending: dict[str, Any] = {}
-        self._optimizer, self._callbacks, self._rank = model.optimizer, callbacks, rank
-        self._others, self._weights = other_optimizers(model), model.weights
+        self._optimizer = model.optimizer
+        self._callbacks = callbacks
+        self._rank = rank
+        self._others = other_optimizers(model)
+        self._weights = model.weights
         self._seeds = [each for each in model.variables if each.name == "seed_generator_state"]
 
     def offset_seeds(self, offset: int) -> None:
@@ -76,14 +79,16 @@ class FitState:
                 raise OptimizerError(what, SAME_OPTIMIZER)
         if (saved := len(state["callbacks"])) != len(self._callbacks):
             raise ScriptError(f"the run kept {saved} callbacks, not {len(self._callbacks)}", "pass the same `keep`")
-        self.pending, self.initial_epoch = state, state["initial_epoch"]
+        self.pending = state
+        self.initial_epoch = state["initial_epoch"]
 
     def _with_saved_variables(self, state: dict[str, Any]) -> Iterator[tuple[Any, list[Tensor]]]:
         yield self._optimizer, state["optimizer"]
         yield from zip(self._others, [other["variables"] for other in state["others"]], strict=True)
 
     def apply_pending(self) -> None:
-        state, self.pending = self.pending, {}
+        state = self.pending
+        self.pending = {}
         optimizers = [(optimizer.variables, values) for optimizer, values in self._with_saved_variables(state)]
         for variables, values in [*optimizers, (self._seeds, state["seeds"])]:
             for variable, value in zip(variables, values, strict=True):
@@ -130,7 +135,8 @@ class SharedMomentum:
 
     def after_update(self, before: Mapping[str, Tensor], after: Mapping[str, Tensor]) -> None:
         for name, velocity in self._velocities.items():
-            change, momentum = after[name] - before[name], self._optimizer.momentum
+            change = after[name] - before[name]
+            momentum = self._optimizer.momentum
             if self._optimizer.nesterov:
                 change = (change + momentum * self._previous[name]) / (1 + momentum)
             write(velocity, change)

@@ -52,7 +52,8 @@ class TorchCopy(nn.Module):
         self.variables = named_weights(model)
         self.loaded: dict[str, Tensor] = {}
         """The values that the Keras model last received."""
-        trained, frozen = set(map(id, model.trainable_weights)), set(_frozen_ids(model))
+        trained = set(map(id, model.trainable_weights))
+        frozen = set(_frozen_ids(model))
         self._changing = [name for name, each in self.variables.items() if id(each) not in frozen - trained]
         for name, variable in self.variables.items():
             if id(variable) in trained or id(variable) in frozen:
@@ -69,7 +70,8 @@ class TorchCopy(nn.Module):
     def take_step(self, lr: float) -> None:
         """Set the gradients with which SGD at `lr` repeats the Keras model's step, and copy the buffers."""
         for name in self._changing:
-            tensor, value = getattr(self, name), read(self.variables[name])
+            tensor = getattr(self, name)
+            value = read(self.variables[name])
             if tensor.requires_grad:
                 tensor.grad = value.sub_(self.loaded[name]).div_(-lr)
             elif not torch.equal(value, self.loaded[name]):
@@ -98,7 +100,8 @@ def load_weights(model: Any, source: Any) -> None:
         saved = source.weights()
     else:
         saved = Run(source).weights() if Path(source).is_dir() else weights_file.load_weights(Path(source))
-    variables, frozen = named_weights(model), set(_frozen_ids(model))
+    variables = named_weights(model)
+    frozen = set(_frozen_ids(model))
     wanted = {name: tuple(each.shape) for name, each in variables.items() if name in saved or id(each) not in frozen}
     found = {name: tuple(each.shape) for name, each in saved.items()}
     for name in wanted | found:

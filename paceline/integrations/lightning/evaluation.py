@@ -27,7 +27,8 @@ class DividedEvaluation(Callback):
     """
 
     def __init__(self, lockstep: Lockstep, divides: bool | None) -> None:
-        self._lockstep, self._divides = lockstep, divides
+        self._lockstep = lockstep
+        self._divides = divides
         self.is_divided = self.is_in_step = False
         self._muted: dict[int, tuple[Any, Any]] = {}
         self._updates: dict[int, int] = {}
@@ -63,7 +64,8 @@ class DividedEvaluation(Callback):
     def _end_step(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0
     ) -> None:
-        self.is_in_step, loader = False, self._loaders[dataloader_idx]
+        self.is_in_step = False
+        loader = self._loaders[dataloader_idx]
         if not (self.is_divided and _is_divided(loader) and batch_idx + 1 == len(loader)):
             return
         self.unmute()  # torchmetrics now synchronizes by itself.
@@ -116,7 +118,8 @@ class DividedEvaluation(Callback):
             for name in merged.metric_state:
                 setattr(merged, name, reduce([torch.as_tensor(each["values"][name]) for each in states], operation))
             count = merged.cumulated_batch_size if merged.meta.is_mean_reduction else 1
-            results[key], merged._computed = merged, merged.value / count  # so that sync_dist adds nothing
+            results[key] = merged
+            merged._computed = merged.value / count  # so that sync_dist adds nothing
 
     def _merge_predictions(self, own: list[Any]) -> None:
         """Put all workers' outputs in one process's order. Containers that cannot be sent copy this worker's first."""

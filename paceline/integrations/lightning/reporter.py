@@ -24,7 +24,8 @@ class Reporter(Callback):
     def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int) -> None:
         """Report the limit that is nearest. Lightning's `global_step` counts the steps of all optimizers."""
         if self._awaits_first_batch:  # A resume has now restored the metrics that were logged before it.
-            self._seen, self._awaits_first_batch = dict(trainer.callback_metrics), False
+            self._seen = dict(trainer.callback_metrics)
+            self._awaits_first_batch = False
         limits = [(trainer.global_step + 1, trainer.max_steps)] if trainer.max_steps > 0 else []
         if (trainer.max_epochs or 0) > 0 and trainer.num_training_batches < math.inf:
             accumulation = trainer.accumulate_grad_batches

@@ -56,7 +56,8 @@ class LightningProgress:
         return {name: each for name, each in self._trainer.lightning_module.named_modules() if isinstance(each, Metric)}
 
     def state_dict(self) -> dict[str, Any]:
-        trainer, loop = self._trainer, self._trainer.fit_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop
         results = loop.epoch_loop._results
         trainer.lightning_module._metric_attributes = None  # a cache of object ids, which must not be saved
         return {
@@ -75,7 +76,8 @@ class LightningProgress:
         }
 
     def _run_save_hooks(self) -> dict[str, Any]:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         weights = module.state_dict()
         names = set(weights)
         checkpoint = {
@@ -113,12 +115,14 @@ class LightningProgress:
             each.on_iteration_done()  # turns off Lightning's own restart
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        trainer, loop = self._trainer, self._trainer.fit_loop
+        trainer = self._trainer
+        loop = self._trainer.fit_loop
         self._load_loops(state)
         for reloads in self._reloads.values():
             reloads.has_restored = True
         loop._data_fetcher.fetched += loop.epoch_loop.batch_progress.current.ready
-        loop._last_train_dl_reload_epoch, trainer.should_stop = state["reloaded"], state["should_stop"]
+        loop._last_train_dl_reload_epoch = state["reloaded"]
+        trainer.should_stop = state["should_stop"]
         for saver, is_default in zip(self._savers, self._has_default_folder, strict=True):
             folder, saver._last_global_step_saved = state["savers"].get(saver.state_key, (saver.dirpath, 0))
             if is_default:  # in the folder of a new logger version, it would forget the best models
@@ -134,7 +138,8 @@ class LightningProgress:
             vars(metric).update(move_data_to_device(state["metrics"].get(name, {}), device))
 
     def _run_load_hooks(self, saved: dict[str, Any]) -> None:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = self._trainer.lightning_module
         checkpoint = saved | {"state_dict": module.state_dict() | saved.get("state_dict", {})}
         module.on_load_checkpoint(checkpoint)
         for callback in trainer.callbacks:

@@ -27,7 +27,8 @@ def row_shape(column: Any, name: str) -> tuple[int, ...]:
 
 
 def _common(lengths: Any, name: str) -> int:
-    low, high = pc.min(lengths).as_py(), pc.max(lengths).as_py()
+    low = pc.min(lengths).as_py()
+    high = pc.max(lengths).as_py()
     if low != high:
         raise DataError(f"column {name!r} has rows of lengths {low} and {high}", SAME_SHAPE)
     return low or 0

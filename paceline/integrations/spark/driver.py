@@ -139,7 +139,8 @@ def _is_on(context: Any, key: str) -> bool:
 def _wait_for_slots(context: Any, workers: int, wait_s: float) -> None:
     if _is_on(context, "spark.dynamicAllocation.enabled"):
         return  # Executors start only when tasks are pending.
-    scala, deadline_s = context._jsc.sc(), time.monotonic() + wait_s  # PySpark has no public count of slots.
+    scala = context._jsc.sc()  # PySpark has no public count of slots.
+    deadline_s = time.monotonic() + wait_s
     while (slots := scala.maxNumConcurrentTasks(scala.resourceProfileManager().defaultResourceProfile())) < workers:
         if context.master.partition("[")[0] == "local" or not time.monotonic() < deadline_s:
             fix = "use fewer workers, add executors, or raise slots_s if they are still starting"
@@ -151,7 +152,8 @@ def _run(served: Serving, tasks: Any, outcomes: Any) -> Run:
     """Run the Spark job beside the served run, and end both if one fails."""
     from pyspark import inheritable_thread_target
 
-    context, tag = tasks.sparkSession.sparkContext, f"paceline-{uuid.uuid4().hex}"
+    context = tasks.sparkSession.sparkContext
+    tag = f"paceline-{uuid.uuid4().hex}"
 
     @inheritable_thread_target(tasks.sparkSession)
     def collect() -> None:
@@ -159,7 +161,8 @@ def _run(served: Serving, tasks: Any, outcomes: Any) -> Run:
         tasks.collect()
 
     pool = ThreadPoolExecutor(2, "paceline-spark")
-    run, spark_job = pool.submit(served.wait), pool.submit(collect)
+    run = pool.submit(served.wait)
+    spark_job = pool.submit(collect)
     try:
         return _wait(run, spark_job, outcomes)
     finally:

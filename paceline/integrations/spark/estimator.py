@@ -94,7 +94,8 @@ class TorchEstimator(_Stage, Estimator):
         fitted = self._copyValues(TorchModel())
         fitted._resetUid(self.uid)  # As in MLlib, so that the estimator's parameter maps apply to the model.
         state = {key: each.clone().contiguous() for key, each in module.state_dict().items()}
-        fitted.run, fitted._weights = run, safetensors.torch.save(state)
+        fitted.run = run
+        fitted._weights = safetensors.torch.save(state)
         return fitted
 
     def _check_params(self) -> None:
@@ -145,7 +146,8 @@ class TorchModel(_Stage, Model):
         return self._weights
 
     def _transform(self, dataset: Any) -> Any:
-        builder, weights = self._builder(), self._trained_weights()
+        builder = self._builder()
+        weights = self._trained_weights()
         name, loss, batch_size = map(self.getOrDefault, ("featuresCol", "loss", "batchSize"))
         fields = {} if loss == "mse" else {"rawPredictionCol": "array<double>", "probabilityCol": "array<double>"}
         fields["predictionCol"] = "double"
@@ -187,7 +189,8 @@ def _build(builder: Callable[[], Any], weights: bytes = b"") -> torch.nn.Module:
 
 @torch.no_grad()
 def _predict(module: torch.nn.Module, column: Any, name: str, loss: str, batch_size: int) -> Any:
-    shape, dtype = columns.row_shape(column, name), supervised.dtype_of(module)
+    shape = columns.row_shape(column, name)
+    dtype = supervised.dtype_of(module)
     starts = range(0, len(column), batch_size)
     output = torch.cat([module(to_tensor(column.slice(start, batch_size), shape, dtype)) for start in starts])
     found = supervised.predict(output, loss)

@@ -22,7 +22,10 @@ class Partition:
     """One worker's rows of a DataFrame. `len()` counts them, and may be 0."""
 
     def __init__(self, descriptor: int, rows: int, shapes: dict[str, Any], seed: int) -> None:
-        self._descriptor, self._rows, self._shapes, self._seed = descriptor, rows, shapes, seed
+        self._descriptor = descriptor
+        self._rows = rows
+        self._shapes = shapes
+        self._seed = seed
 
     def __len__(self) -> int:
         return self._rows
@@ -74,7 +77,9 @@ def to_tensor(column: Any, shape: tuple[int, ...], dtype: torch.dtype) -> torch.
 
 class _Rows(IterableDataset):
     def __init__(self, partition: Partition, shuffle: bool, dtype: torch.dtype) -> None:
-        self._partition, self._shuffle, self._dtype = partition, shuffle, dtype
+        self._partition = partition
+        self._shuffle = shuffle
+        self._dtype = dtype
 
     def __len__(self) -> int:
         return len(self._partition)
@@ -94,7 +99,8 @@ class _Loader(OwnDataLoader):
     batch_size: int
 
     def __iter__(self) -> Any:
-        epoch, self.epoch = self.epoch, self.epoch + 1
+        epoch = self.epoch
+        self.epoch += 1
         rest: Batch = ()
         for window in self.dataset.windows(epoch):
             if rest:

@@ -75,6 +75,8 @@ class ModelReader(DefaultParamsReader):
 
 def _copy_weights(context: Any, source: str, target: str) -> None:
     """Copy through Hadoop, so that a path means the same as for the stage's metadata."""
-    fs, conf = context._jvm.org.apache.hadoop.fs, context._jsc.hadoopConfiguration()
-    old, new = fs.Path(source, WEIGHTS), fs.Path(target, WEIGHTS)
+    fs = context._jvm.org.apache.hadoop.fs
+    conf = context._jsc.hadoopConfiguration()
+    old = fs.Path(source, WEIGHTS)
+    new = fs.Path(target, WEIGHTS)
     fs.FileUtil.copy(old.getFileSystem(conf), old, new.getFileSystem(conf), new, False, conf)

@@ -36,7 +36,8 @@ def tensor_column(dataframe: Any, name: str) -> Any:
         return functions.unwrap_udt(column)
     doubles = types.DoubleType()
     while isinstance(element, types.ArrayType):
-        element, doubles = element.elementType, types.ArrayType(doubles)
+        element = element.elementType
+        doubles = types.ArrayType(doubles)
     if not isinstance(element, types.NumericType | types.BooleanType):
         fix = "select only numbers, booleans, arrays of them and pyspark.ml vectors; StringIndexer encodes text"
         raise DataError(f"column {name!r} has type {kind.simpleString()}", fix)

@@ -18,7 +18,8 @@ def logits(output: torch.Tensor) -> torch.Tensor:
 
 
 def cross_entropy(output: torch.Tensor, label: torch.Tensor) -> torch.Tensor:
-    scores, classes = logits(output), label.long()
+    scores = logits(output)
+    classes = label.long()
     if (wrong := (classes != label) | (classes < 0) | (classes >= scores.shape[1])).any():
         fix = f'use labels from 0 to {scores.shape[1] - 1}, a model with more outputs, or loss="mse"'
         raise DataError(f"label {label[wrong][0].item()} is not a class of the model", fix)

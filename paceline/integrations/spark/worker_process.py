@@ -48,7 +48,8 @@ def work(invitation: str, function: bytes, rank: int, spilled: dict[str, Any], o
 
 
 if __name__ == "__main__":
-    report, order_file = int(sys.argv.pop()), int(sys.argv.pop())
+    report = int(sys.argv.pop())
+    order_file = int(sys.argv.pop())
     order = msgspec.msgpack.decode(mmap.mmap(order_file, 0, access=mmap.ACCESS_READ))
     if FOLLOWER in os.environ:  # It ends with its leader, which reports for it.
         work(**order, order_file=order_file)

@@ -102,7 +102,8 @@ def _is_in_pty_shell(variables: Mapping[str, str]) -> bool:
 
 def _check_one_process_per_pod(variables: Mapping[str, str]) -> None:
     """A PyTorchJob counts `nprocPerNode` processes a pod in WORLD_SIZE, but only torchrun starts that many."""
-    pods, world = variables.get("PET_NNODES", ""), variables["WORLD_SIZE"]
+    pods = variables.get("PET_NNODES", "")
+    world = variables["WORLD_SIZE"]
     if pods.isdecimal() and pods != world and "LOCAL_RANK" not in variables:
         what = f"WORLD_SIZE = {world}, but each of the {pods} pods (PET_NNODES) runs a single process"
         raise JobError(what, "use torchrun as the pod's command, or set nprocPerNode to 1")
@@ -137,7 +138,8 @@ def _of_slurm(variables: Mapping[str, str]) -> RankInfo:
     nodes = variables.get("SLURM_STEP_NODELIST") or variables.get("SLURM_JOB_NODELIST", "")
     counts = tasks_per_node(variables.get("SLURM_STEP_TASKS_PER_NODE", "1"))
     node = min(_number(variables, "SLURM_NODEID", 0), len(counts) - 1)
-    job, step = variables.get("SLURM_JOB_ID", ""), variables.get("SLURM_STEP_ID", "")
+    job = variables.get("SLURM_JOB_ID", "")
+    step = variables.get("SLURM_STEP_ID", "")
     return RankInfo(
         "srun",
         rank,
@@ -161,7 +163,8 @@ def _of_mpi(variables: Mapping[str, str], *names: str) -> RankInfo:
         )
     run = _mpi_job_id(variables, is_one_host=local_world == world)
     port = _number(variables, "MASTER_PORT", 0)
-    local_rank, is_set = _number(variables, names[2], 0), names[2] in variables
+    local_rank = _number(variables, names[2], 0)
+    is_set = names[2] in variables
     return RankInfo("mpirun", rank, world, local_rank, local_world, host, port, f"mpi-{run}", has_local_rank=is_set)
 
 

@@ -20,14 +20,17 @@ logger = logging.getLogger(__name__)
 
 TOKEN = "PACELINE_TOKEN"
 KEY = "paceline/run"
-FIRST_PORT, PORTS, TRIED = 20_000, 12_000, 8
+FIRST_PORT = 20_000
+PORTS = 12_000
+TRIED = 8
 """A range between the common service ports and the ephemeral ports, and how many of them to try."""
 
 RUN_GONE = (AddressError, AuthError, FrameError, RunOver)
 """The errors that joining a finished run can raise."""
 
 STORE_TIMEOUT_S = 60.0
-PROBE_S, LONGEST_PROBE_S = 1.0, 20.0
+PROBE_S = 1.0
+LONGEST_PROBE_S = 20.0
 """The timeout of a probe doubles with each attempt, between these limits."""
 
 
@@ -75,7 +78,8 @@ class StoreRendezvous:
             raise AddressError(what, "point MASTER_ADDR and MASTER_PORT at the host of rank 0") from None
         self.places = [job.listen]
         self.token = _token(secret, ranks) if secret else b""
-        self._place, self._job = ranks, job
+        self._place = ranks
+        self._job = job
         _stores.append(self._store)
 
     def publish(self, run: ServedRun) -> None:

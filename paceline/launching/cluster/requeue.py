@@ -61,7 +61,8 @@ class Attempt(msgspec.Struct, frozen=True):
 
 def identify(job: Job, variables: Mapping[str, str], ranks: RankInfo | None = None) -> Attempt | None:
     """Describe this start of `job`. Return None if there is no scheduler or launcher that could repeat it."""
-    slurm_job, requeues = variables.get("SLURM_JOB_ID", ""), variables.get("SLURM_RESTART_COUNT", "")
+    slurm_job = variables.get("SLURM_JOB_ID", "")
+    requeues = variables.get("SLURM_RESTART_COUNT", "")
     if ranks is None and not slurm_job:
         return None
     run_id = agent = ""

@@ -88,7 +88,9 @@ def _version(sock: socket.socket) -> Finding:
 
 
 def _speed(sock: socket.socket) -> Iterator[Finding]:
-    deadline_s, round_trips_s, sizes = time.monotonic() + MEASURE_S, list[float](), list[int]()
+    deadline_s = time.monotonic() + MEASURE_S
+    round_trips_s = list[float]()
+    sizes = list[int]()
 
     def echo(payload: bytes) -> None:
         began_s = time.monotonic()

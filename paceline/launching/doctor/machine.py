@@ -84,7 +84,8 @@ def _disk() -> Finding:
 
 
 def _free(step: str, free_bytes: int, where: str, fix: str) -> Finding:
-    detail, values = f"{Bytes(free_bytes)} free {where}", {"free_bytes": float(free_bytes)}
+    detail = f"{Bytes(free_bytes)} free {where}"
+    values = {"free_bytes": float(free_bytes)}
     if free_bytes < MIN_FREE_BYTES:
         return Finding(step, "warning", detail, fix, values)
     return Finding(step, "ok", detail, values=values)

@@ -18,7 +18,8 @@ def send(sock: socket.socket, data: bytes, files: Sequence[int] = ()) -> None:
 def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
     """Return a message and its file descriptors. Raises EOFError if the peer has exited."""
     header, files = receive_raw(sock, 8)
-    size, data = int.from_bytes(header, "little"), bytearray()
+    size = int.from_bytes(header, "little")
+    data = bytearray()
     while part := sock.recv(min(size - len(data), 1 << 20)) if len(data) < size else b"":
         data += part
     if len(header) < 8 or len(data) < size:

@@ -40,7 +40,8 @@ def path_variables() -> dict[str, str]:
 
     paceline's folder may be site-packages, so it precedes the user's folders only if they hold another paceline.
     """
-    home, given = Path(paceline.__file__).absolute().parents[1], os.environ.get("PYTHONPATH", "")
+    home = Path(paceline.__file__).absolute().parents[1]
+    given = os.environ.get("PYTHONPATH", "")
     folders = given.split(os.pathsep) if given else []
     sites = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
     searched = [*folders, *([] if sys.flags.no_site else [*sites, *site.getsitepackages()])]

@@ -23,7 +23,8 @@ from paceline.launching.program.command import shown
 from paceline.protocol.messages.machines import OfferedDevice
 from paceline.utils.posix import fcntl
 
-FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+FOLDER = "PACELINE_PROGRAM"
+SEED = "PACELINE_PROGRAM_SEED"
 
 CHECK = "check"
 """This file marks a copy that runs for `paceline check`."""

@@ -122,8 +122,12 @@ class Copies:
         run: Path | None = None,
     ) -> None:
         self.error: PacelineError | None = None
-        self._assignment, self._count, self._job = assignment, count, jobs.job(**assignment.job)
-        self._folder, self._logs, self._host_of = folder, logs, host_of
+        self._assignment = assignment
+        self._count = count
+        self._job = jobs.job(**assignment.job)
+        self._folder = folder
+        self._logs = logs
+        self._host_of = host_of
         self._decisions = JoinedDevices(count)
         self._supervisor = Supervisor[int, JoiningCopy](show)
         self._on_standby: dict[int, JoiningCopy] = {}

@@ -31,7 +31,8 @@ origin: tuple[dict[str, str], str] | None = None
 def prepare_process(environment: dict[str, str], working_folder: str) -> None:
     """Do what cannot wait until the process joins, which is usually after it has loaded its model."""
     global origin
-    origin, channel = (environment, working_folder), Channel.of_this_process()
+    origin = (environment, working_folder)
+    channel = Channel.of_this_process()
     assert channel is not None
     sys.excepthook = functools.partial(_print_unless_reported, channel, sys.excepthook)
     assignment = channel.assignment

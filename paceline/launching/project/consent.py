@@ -57,7 +57,9 @@ def ask(offer: m.ProjectOffer, folder_name: str) -> None:
 def _answer(question: str) -> str:
     """Read a line byte by byte, which leaves later input to the program. Raises JobError if there is none."""
     say(question, end=" ")
-    line, deadline_s, is_echoed = b"", time.monotonic() + ANSWER_TIMEOUT_S, False
+    line = b""
+    deadline_s = time.monotonic() + ANSWER_TIMEOUT_S
+    is_echoed = False
     try:
         while not line.endswith(b"\n") and len(line) < MAX_ANSWER_BYTES:
             is_ready = select.select([sys.stdin], [], [], max(0.0, deadline_s - time.monotonic()))[0]

@@ -20,7 +20,9 @@ class ProjectFeed:
     """Answers in a thread, so that a slow disk cannot delay heartbeats. `soon` runs a call on server 0's event loop."""
 
     def __init__(self, job: Job, folder: Path, soon: Callable[..., object]) -> None:
-        self._job, self._folder, self._soon = job, folder, soon
+        self._job = job
+        self._folder = folder
+        self._soon = soon
         self._requests: queue.SimpleQueue[tuple[Link, m.Message] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="paceline-project", daemon=True)
 

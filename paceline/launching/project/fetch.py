@@ -127,7 +127,9 @@ class _Download:
     """Receives each file in `scratch` under its hash, and gives it its path once it is verified."""
 
     def __init__(self, invited: Invitation, files: Sequence[m.ProjectFile], scratch: Path) -> None:
-        self._invited, self._scratch, self._project = invited, scratch, scratch / "project"
+        self._invited = invited
+        self._scratch = scratch
+        self._project = scratch / "project"
         self._missing = list(reversed(files))
         self._progress = TransferProgress("fetching the project", sum(file.nbytes for file in files))
         self._stored_bytes = self._furthest_bytes = 0
@@ -170,7 +172,8 @@ class _Download:
 
     def _on_position(self, position: int) -> None:
         if self._stored_bytes + position > self._furthest_bytes:
-            self._furthest_bytes, self._backoff = self._stored_bytes + position, None
+            self._furthest_bytes = self._stored_bytes + position
+            self._backoff = None
             self._progress.reach(self._furthest_bytes)
 
     def _store(self, file: m.ProjectFile) -> None:

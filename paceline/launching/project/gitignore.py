@@ -107,7 +107,8 @@ class _Rule:
     """
 
     def __init__(self, folder: Path, line: str) -> None:
-        self.ignores, self._needs_folder = not line.startswith("!"), line.endswith("/")
+        self.ignores = not line.startswith("!")
+        self._needs_folder = line.endswith("/")
         pattern = line.removeprefix("!").removesuffix("/")
         names = pattern.removeprefix("/").split("/") if "/" in pattern else ["**", pattern]
         self._prefix = os.path.join(folder, "")

@@ -73,7 +73,8 @@ def open_inside(root: Path, path: str) -> Iterator[BinaryIO]:
 
 class _Lister:
     def __init__(self, root: Path, runs: Path, earlier: Collection[str] | None) -> None:
-        self._root, self._runs = root, {runs, root / "runs"}
+        self._root = root
+        self._runs = {runs, root / "runs"}
         self._earlier = {*(earlier or ()), *(str(up) for path in earlier or () for up in PurePosixPath(path).parents)}
         self._sizes: dict[str, int] = {}
         self._total_bytes = 0
@@ -114,7 +115,8 @@ class _Lister:
                 self._withheld[Reason.SPECIAL].append(path)
 
     def _reason(self, entry: Path, path: str, status: os.stat_result, is_ignored: bool) -> Reason | None:
-        is_folder, is_link = stat.S_ISDIR(status.st_mode), stat.S_ISLNK(status.st_mode)
+        is_folder = stat.S_ISDIR(status.st_mode)
+        is_link = stat.S_ISLNK(status.st_mode)
         if is_link and not Path(os.path.realpath(entry)).is_relative_to(self._root):
             return Reason.OUTSIDE
         if not (is_folder or is_link or stat.S_ISREG(status.st_mode)):
@@ -145,14 +147,19 @@ class _Lister:
 
     def _hash(self, path: str) -> m.ProjectFile | None:
         """Describe a file, or withhold it. The hash covers exactly the bytes that were searched for secrets."""
-        nbytes, crc32, sha256, tail = 0, 0, hashlib.sha256(), b""
+        nbytes = 0
+        crc32 = 0
+        sha256 = hashlib.sha256()
+        tail = b""
         try:
             with open_inside(self._root, path) as file:
                 while data := file.read(min(READ_BYTES, self._sizes[path] - nbytes)):
                     if rules.holds_secret(tail + data):
                         self._withheld[Reason.SECRET].append(path)
                         return None
-                    nbytes, crc32, tail = nbytes + len(data), zlib.crc32(data, crc32), data[-rules.MAX_SECRET_BYTES :]
+                    nbytes += len(data)
+                    crc32 = zlib.crc32(data, crc32)
+                    tail = data[-rules.MAX_SECRET_BYTES :]
                     sha256.update(data)
                 mode = os.fstat(file.fileno()).st_mode & 0o777
         except OSError:

@@ -21,7 +21,8 @@ from paceline.utils.log import notice
 FILE = "project.json"
 """Holds the `Listing` in the run folder."""
 
-SHOWN_NAMES, SHOWN_NOTABLE_NAMES = 4, 20
+SHOWN_NAMES = 4
+SHOWN_NOTABLE_NAMES = 20
 NOTABLE = (Reason.SECRET, Reason.OUTSIDE, Reason.TOO_LARGE)
 
 
@@ -31,7 +32,8 @@ def prepare(job: Job, resume: Path | None) -> Listing | None:
         return None
     if not job.is_open:
         raise JobError("--offer-project was given for a run that no machine can join", "add --listen 0.0.0.0:7000")
-    root, earlier = Path.cwd(), _load(resume) if resume else None
+    root = Path.cwd()
+    earlier = _load(resume) if resume else None
     if not str(root).isprintable():
         raise JobError(f"the project's path {printable(str(root))} has unprintable characters", "rename the folder")
     paths = [file.path for file in earlier.files] if earlier else []
@@ -142,7 +144,8 @@ class OfferedProject:
             raise FrameError(f"{listed.path} has no {request.nbytes} bytes from byte {request.start}")
         try:
             with open_inside(Path(self._listing.root), self._listing.links.get(listed.path, listed.path)) as file:
-                before, chunk = _identity(file), transfer.read_chunk(file, request)
+                before = _identity(file)
+                chunk = transfer.read_chunk(file, request)
                 is_known = self._verified.get(listed.path) == before
                 if (is_known or has_contents(file, listed)) and _identity(file) == before:
                     self._verified[listed.path] = before

@@ -13,7 +13,8 @@ from paceline.protocol import messages as m
 MAX_FILE_BYTES = 200_000_000
 MAX_TOTAL_BYTES = 1_000_000_000
 MAX_FILES = 5000
-MAX_NAME_BYTES, MAX_PATH_BYTES = 255, 768
+MAX_NAME_BYTES = 255
+MAX_PATH_BYTES = 768
 
 FETCHED_MARK = ".paceline-project"
 """The file in a fetched folder that holds the hash of the accepted offer."""

@@ -49,7 +49,8 @@ def report_version_differences(invited: Invitation) -> None:
 
 def advice(served: m.Libraries) -> Iterator[str]:
     """Yield what to install. Anything but a plain name and version is dropped, since the user will paste the line."""
-    found, requirements = [], []
+    found = []
+    requirements = []
     for name, full_version in itertools.islice(served.versions.items(), MAX_LIBRARIES):
         version = full_version.partition("+")[0]
         if not (NAME.fullmatch(name) and VERSION.fullmatch(version)) or (own := _version(name)) == version:

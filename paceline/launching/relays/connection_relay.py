@@ -52,7 +52,8 @@ class RelayNotices:
     """Reports each relayed pair once in the run's log, and tells each process of the first pair that it is in."""
 
     def __init__(self, loop: transport.EventLoop, log: EventLog) -> None:
-        self._loop, self._log = loop, log
+        self._loop = loop
+        self._log = log
         self._reported: set[tuple[str, ...]] = set()
         self._told: set[tuple[object, str]] = set()
         self._pairs: list[tuple[End, End]] = []
@@ -72,7 +73,8 @@ class RelayNotices:
 
     def flush(self) -> None:
         """Log the pairs that have not been reported yet."""
-        pairs, self._pairs = self._pairs, []
+        pairs = self._pairs
+        self._pairs = []
         for role in sorted({other.role for _, other in pairs}):
             self._log.write("notice", text=_describe([pair for pair in pairs if pair[1].role == role]))
 
@@ -109,7 +111,10 @@ class ConnectionRelay:
         on_closed: Callable[[], object],
     ) -> None:
         self.notices = RelayNotices(loop, log)
-        self._loop, self._links, self._launched, self._on_closed = loop, links, launched, on_closed
+        self._loop = loop
+        self._links = links
+        self._launched = launched
+        self._on_closed = on_closed
         self._waiting: dict[Link, m.RelayRequest] = {}
         self._splices: set[Splice] = set()
         self._closed_bytes = 0

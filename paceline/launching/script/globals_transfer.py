@@ -134,7 +134,8 @@ class _PlainDataPickler(pickle.Pickler):
     """Rejects objects that workers build themselves: tensors, models, loaders, arrays and RNGs."""
 
     def reducer_override(self, obj: Any) -> Any:
-        place, name = type(obj).__module__.partition(".")[0], type(obj).__name__
+        place = type(obj).__module__.partition(".")[0]
+        name = type(obj).__name__
         if (place == "torch" and name not in ("dtype", "device")) or place == "random" or name in ARRAYS:
             raise pickle.PicklingError(f"{type(obj)} is not plain data")
         return NotImplemented

@@ -90,14 +90,16 @@ def parse(text: str) -> Script:
 def from_function(function: TrainFunction) -> Script:
     """Refer to a function by name if it is importable, and otherwise pickle it. Raises ScriptError."""
     check(function)
-    main, module = sys.modules["__main__"], str(getattr(function, "__module__", ""))
+    main = sys.modules["__main__"]
+    module = str(getattr(function, "__module__", ""))
     script = main_script(module)
     names = GlobalNames.of(script.file)
     late = {key: value for key, value in vars(main).items() if key in names.read - names.loaded}
     name = getattr(function, "__qualname__", "")
     found = pickling.lookup(module, name) is function
     if module == "__main__":
-        module, found = SCRIPT_MODULE, found and name.partition(".")[0] in names.loaded
+        module = SCRIPT_MODULE
+        found = found and name.partition(".")[0] in names.loaded
     pickled = pickling.dumps(None if found else function, late, names.loaded) if late or not found else b""
     where = {"module": module, "name": name} if found else {}
     return msgspec.structs.replace(script, **where, pickled=pickled, state=globals_transfer.collect(main, names))
@@ -106,7 +108,8 @@ def from_function(function: TrainFunction) -> Script:
 def main_script(module: str = "__main__") -> Script:
     """Refer to the running main module. A package's `__main__` is omitted if the function is in another `module`."""
     main = sys.modules["__main__"]
-    spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None) or ""
+    spec = getattr(main, "__spec__", None)
+    path = getattr(main, "__file__", None) or ""
     if spec is None or spec.name == "__main__":
         return Script(path=os.path.abspath(path) if os.path.isfile(path) else "")
     return Script(package=spec.name if module == "__main__" or not spec.name.endswith(".__main__") else "")
@@ -181,7 +184,8 @@ def _find(script: Script, is_whole: bool) -> Any:
         found = getattr(found, part, None)
         if found is None:
             where = script.path or script.package or script.module
-            what, fix = f"no function {script.name!r} in {where}", nearest(script.name, names)
+            what = f"no function {script.name!r} in {where}"
+            fix = nearest(script.name, names)
             if script.module == SCRIPT_MODULE and not is_whole:
                 what += " above the line where it starts or joins a run itself"
                 fix = "run such a script with python (`paceline serve` then needs no script), or name a train function"
@@ -196,7 +200,8 @@ def run_as_main(script: Script, source: bytes | None = None) -> bool:
         module.__spec__ = spec = importlib.util.find_spec(script.package)
         if spec is None or not isinstance(spec.loader, SourceFileLoader):
             raise ScriptError(f"no module {script.package!r}", "run a module that can be imported here")
-        module.__package__, module.__loader__ = spec.parent, spec.loader
+        module.__package__ = spec.parent
+        module.__loader__ = spec.loader
     else:
         module.__loader__ = SourceFileLoader(SCRIPT_MODULE, script.path)
         _evict_shadowed(os.path.dirname(script.path))
@@ -228,6 +233,7 @@ def stop_loading() -> None:
 def _evict_shadowed(folder: str) -> None:
     """Unload modules that a file next to the script would shadow in a fresh interpreter."""
     for name in {path.stem for path in Path(folder).glob("*.py")} & set(sys.modules):
-        found, known = PathFinder.find_spec(name, [folder]), getattr(sys.modules[name], "__spec__", None)
+        found = PathFinder.find_spec(name, [folder])
+        known = getattr(sys.modules[name], "__spec__", None)
         if found is not None and known is not None and known.origin not in (found.origin, "frozen", "built-in"):
             del sys.modules[name]

@@ -52,7 +52,9 @@ def pick(widths: Sequence[int], payload: Bytes, links: Sequence[LinkCost] = ()) 
     '4 kB: recursive halving over 8 ranks, in 6 rounds, where a ring has 14'
     """
     links = links or [*[NETWORK] * (len(widths) - 1), MEMORY]
-    levels, seconds, words = [], 0.0, []
+    levels = []
+    seconds = 0.0
+    words = []
     names = [*["groups"] * (len(widths) - 2), "hosts", "ranks"][-len(widths) :]
     for width, link, name in zip(widths, links, names, strict=True):
         level, taken, why = _pick_level(Count(width), payload, link, name)

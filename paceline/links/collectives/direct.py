@@ -11,7 +11,8 @@ def direct(group: Sequence[int], rank: int, start: int, stop: int) -> Rounds:
     In shared memory, each value is read once and each sum is written once. Between hosts this is the pairwise exchange
     of Thakur, Rabenseifner and Gropp 2005, with n − 1 concurrent messages.
     """
-    ranks, index = len(group), group.index(rank)
+    ranks = len(group)
+    index = group.index(rank)
     bounds = split_points(start, stop, ranks)
     others = [(index + ahead) % ranks for ahead in range(1, ranks)]
     sends = tuple(move for other in others for move in moves(group[other], (bounds[other], bounds[other + 1])))

@@ -103,7 +103,8 @@ def parse(text: str) -> Graph:
         if (found := EDGE.fullmatch(part)) is None:
             fix = f'{nearest(text, list(NAMED))}; or give edges, as in "0-1,1-2,2-0"'
             raise JobError(f"unknown gossip graph {text!r}", fix)
-        start, end = int(found[1]), int(found[3])
+        start = int(found[1])
+        end = int(found[3])
         edges |= {(start, end), (end, start)} if found[2] == "-" else {(start, end)}
     return Graph(edges=frozenset((start, end) for start, end in edges if start != end))
 
@@ -164,7 +165,8 @@ def _second_eigenvalue(mixing: Callable[[int], Mixing], count: int) -> float:
     values = _centred([math.cos(2 * math.pi * (i + 0.3) / count) + math.cos(i * i) / 1000 for i in range(count)])
     logs = []
     for step in range(POWER_ITERATIONS):
-        rows, before = mixing(step), math.hypot(*values)
+        rows = mixing(step)
+        before = math.hypot(*values)
         values = _centred([sum(weight * values[j] for j, weight in row.items()) for row in rows])
         if (ratio := math.hypot(*values) / before) < 1e-12:
             return 0.0
@@ -216,7 +218,8 @@ def _in_neighbours(edges: Iterable[tuple[int, int]]) -> defaultdict[int, set[int
 
 def _reachable(edges: Collection[tuple[int, int]], ranks: Collection[int]) -> set[int]:
     """Return the ranks that are reachable from the lowest one."""
-    found, new = set[int](), {min(ranks)}
+    found = set[int]()
+    new = {min(ranks)}
     while new:
         found |= new
         new = {end for start, end in edges if start in new and end in ranks} - found

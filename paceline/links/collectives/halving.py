@@ -13,7 +13,8 @@ def halving(group: Sequence[int], rank: int, start: int, stop: int) -> Rounds:
     generalizes the power-of-two algorithm of Thakur, Rabenseifner and Gropp 2005, Optimization of collective
     communication operations in MPICH.
     """
-    ranks, position = len(group), group.index(rank)
+    ranks = len(group)
+    position = group.index(rank)
     bounds = split_points(start, stop, ranks)
 
     def parts(first: int, count: int) -> tuple[tuple[int, int], ...]:

@@ -10,10 +10,13 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 
-SOL_PACKET, PACKET_IGNORE_OUTGOING, PACKET_VNET_HDR = 263, 23, 15
+SOL_PACKET = 263
+PACKET_IGNORE_OUTGOING = 23
+PACKET_VNET_HDR = 15
 """From <linux/if_packet.h>. The vnet header lets frames with segmentation and checksum offload pass unchanged."""
 ETH_P_ALL = 3
-HEAD_BYTES, ADDRESS_BYTES = 10, 6
+HEAD_BYTES = 10
+ADDRESS_BYTES = 6
 MAX_FRAME_BYTES = (1 << 16) + 100
 BUFFER_BYTES = 64 << 20
 FRAMES_PER_TURN = 64

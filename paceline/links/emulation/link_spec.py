@@ -78,9 +78,11 @@ class NetworkSpec:
 
 
 def _parse_link(text: str, path: str) -> LinkSpec:
-    rate, delay_s = path, 0.0
+    rate = path
+    delay_s = 0.0
     if found := WITH_LATENCY.fullmatch(path):
-        rate, delay_s = found[1], float(Seconds(found[2]))
+        rate = found[1]
+        delay_s = float(Seconds(found[2]))
     if delay_s > MAX_LATENCY_S:
         raise JobError(
             f"network = {text!r}: a latency of {delay_s:g} s is too long", f"give at most {MAX_LATENCY_S:g} s"

@@ -19,7 +19,8 @@ from paceline.supervisor.child import run_tool
 CLONE_NEWNET = 0x40000000
 NAMESPACES = Path("/run/netns")
 NETWORK = "10.199.0"
-BURST_BYTES, BURST_S = 64_000, 1e-3
+BURST_BYTES = 64_000
+BURST_S = 1e-3
 QUEUE = "50ms"
 """The longest time that a packet may wait. Bursts are as small as the rate allows, because real interfaces have none.
 """

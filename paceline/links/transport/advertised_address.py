@@ -70,7 +70,8 @@ def as_reached(addresses: Sequence[str], first: str) -> list[str]:
     >>> as_reached(["tcp:10.0.0.5:7000", "tcp:10.0.0.5:7001"], "tcp:relay:9000,[fd00::5]:7000")
     ['tcp:relay:9000,[fd00::5]:7000', 'tcp:relay:7001,[fd00::5]:7001']
     """
-    told, reached = host_of(addresses[0]), [host for host, _ in endpoints_of(first)]
+    told = host_of(addresses[0])
+    reached = [host for host, _ in endpoints_of(first)]
     others = [_with_hosts(address, reached) if host_of(address) == told else address for address in addresses[1:]]
     return [first, *others]
 

@@ -52,7 +52,8 @@ class ServerHandshake:
             raise AuthError(f"{self._peer} is not a paceline process of this version", FIX)
         if self.missing > 0:
             return None
-        nonce, given = self._received[len(MAGIC) : GREETING_BYTES], self._received[GREETING_BYTES:]
+        nonce = self._received[len(MAGIC) : GREETING_BYTES]
+        given = self._received[GREETING_BYTES:]
         if not hmac.compare_digest(given, proof(self._token, b"client", self._nonce, nonce, self._certificate)):
             raise AuthError(f"{self._peer} did not prove that it knows the job token", FIX)
         return proof(self._token, b"server", self._nonce, nonce, self._certificate)

@@ -106,11 +106,15 @@ class Dialer:
     def __init__(
         self, address: str, token: bytes, timeout_s: float, retry_s: float = 0.0, may_use_proxy: bool = False
     ) -> None:
-        self._address, self._token, self._may_use_proxy = address, token, may_use_proxy
-        self._is_encrypted, self._fingerprint = address.startswith("tls:"), address.partition("#")[2]
+        self._address = address
+        self._token = token
+        self._may_use_proxy = may_use_proxy
+        self._is_encrypted = address.startswith("tls:")
+        self._fingerprint = address.partition("#")[2]
         self._path = parse(address)[1]
         now_s = time.monotonic()
-        self._deadline_s, self._retry_until_s = now_s + timeout_s, now_s + retry_s
+        self._deadline_s = now_s + timeout_s
+        self._retry_until_s = now_s + retry_s
         self._last_start_s = now_s + timeout_s / 2
         endpoints = endpoints_of(address)
         self._routes = [Route(endpoint) for endpoint in endpoints] or [Route(None)]
@@ -121,7 +125,8 @@ class Dialer:
         self._waiting = deque(map(Attempt, self._routes))
         self._events: queue.SimpleQueue[tuple[Attempt, socket.socket | Exception | None]] = queue.SimpleQueue()
         """An attempt's socket or error, or None for a new attempt."""
-        self._lock, self._is_over = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_over = False
         self.attempts: list[Attempt] = []
         self.decisive = self._waiting[0]
 
@@ -202,7 +207,8 @@ class Dialer:
             attempt.error = attempt.error or self._unreachable(attempt, TimeoutError("timed out"))
         relevant = [attempt for attempt in self.attempts if attempt.route == self._known] or self.attempts
         relevant = sorted(relevant, key=lambda attempt: -attempt.relevance)
-        self.decisive, errors = relevant[0], [attempt.error for attempt in relevant if attempt.error is not None]
+        self.decisive = relevant[0]
+        errors = [attempt.error for attempt in relevant if attempt.error is not None]
         kind = AuthError if isinstance(errors[0], AuthError) else AddressError
         return kind("; ".join(dict.fromkeys(error.what for error in errors)), errors[0].fix)
 
@@ -266,7 +272,9 @@ class Dialer:
         return sock
 
     def _shake_hands(self, attempt: Attempt, sock: socket.socket) -> socket.socket:
-        endpoint, name, certificate = attempt.route.endpoint, self._name(attempt), b""
+        endpoint = attempt.route.endpoint
+        name = self._name(attempt)
+        certificate = b""
         with contextlib.ExitStack() as on_error:
             on_error.enter_context(sock)
             if self._is_over:

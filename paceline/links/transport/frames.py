@@ -180,4 +180,5 @@ class FrameReader:
         if size > len(self._scratch):
             self._scratch = memoryview(bytearray(size))
         self._scratch[: len(unread)] = unread
-        self._start, self._end = 0, len(unread)
+        self._start = 0
+        self._end = len(unread)

@@ -23,8 +23,11 @@ def own_addresses() -> list[str]:
 
     Container bridges, temporary IPv6 addresses and self-assigned IPv4 addresses count only if there is nothing else.
     """
-    routed, short_lived, down = _default_route_addresses(), _short_lived(), _interfaces_down()
-    likely, unlikely = list[str](), list[str]()
+    routed = _default_route_addresses()
+    short_lived = _short_lived()
+    down = _interfaces_down()
+    likely = list[str]()
+    unlikely = list[str]()
     for host, name in interface_names().items():
         ip = ipaddress.ip_address(host)
         if ip.is_loopback or name in down or (ip.is_link_local and ip.version == 6):

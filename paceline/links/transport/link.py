@@ -329,7 +329,8 @@ class Link:
         turn_bytes = TURN_BYTES if self._pace is None else PACED_BYTES
         if self.pending_bytes <= turn_bytes and len(self._queue) <= MAX_BUFFERS:
             return self._queue
-        batch, remaining = [], turn_bytes
+        batch = []
+        remaining = turn_bytes
         for view in islice(self._queue, MAX_BUFFERS):
             batch.append(view[:remaining])
             remaining -= view.nbytes

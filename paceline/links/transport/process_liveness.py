@@ -19,7 +19,8 @@ MIN_CPU_SHARE = 0.2
 """A process that uses less of a core than this is only polling."""
 
 WORK_WINDOW_S = 2.0
-MAIN_THREAD_SHARE, PROCESS_SHARE = 0.01, 0.05
+MAIN_THREAD_SHARE = 0.01
+PROCESS_SHARE = 0.05
 """Heartbeats and timers use less of a core than this, and an upload in the main thread uses more."""
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -42,7 +43,8 @@ def is_foreign_loopback(address: str, where: str) -> bool:
 
     Containers that share their host's network have other ids, but the same loopback interface.
     """
-    theirs, ours = where.split(), host().split()
+    theirs = where.split()
+    ours = host().split()
     return is_loopback(address.strip("[]")) and min(len(theirs), len(ours)) > 1 and theirs[::2] != ours[::2]
 
 
@@ -51,7 +53,8 @@ class LivenessProbe:
 
     def __init__(self, pid: int = 0, where: str = "") -> None:
         self._path = f"/proc/{pid}" if pid and where and where == host() else ""
-        self._seen_s, self._sampled_s = 0.0, time.monotonic()
+        self._seen_s = 0.0
+        self._sampled_s = time.monotonic()
         _, self._began, self._spent_s = self._sample()
 
     def seen_s(self, heard_s: float) -> float:
@@ -63,7 +66,8 @@ class LivenessProbe:
     def _is_active(self, heard_s: float) -> bool:
         """Return whether the process has worked since the last sample. If it has been silent, a runnable thread counts
         too, because its heartbeat thread may be waiting for a core."""
-        before_s, self._sampled_s = self._sampled_s, time.monotonic()
+        before_s = self._sampled_s
+        self._sampled_s = time.monotonic()
         spent_s = self._spent_s
         state, began, self._spent_s = self._sample()
         if began != self._began or not state:
@@ -98,14 +102,17 @@ class WorkProbe:
 
     def worked_s(self) -> float:
         """Return the `time.monotonic` of the last window in which it used the CPU, or its main thread never slept."""
-        main, now_s = _stat(self._paths[0]), time.monotonic()
+        main = _stat(self._paths[0])
+        now_s = time.monotonic()
         self._has_slept |= not main or main[0] not in ACTIVE_STATES
         if (window_s := now_s - self._began_s) >= WORK_WINDOW_S:
             spent_s = [_cpu_s(main), _cpu_s(_stat(self._paths[1]))]
             of_main, of_all = ((now - before) / window_s for now, before in zip(spent_s, self._spent_s, strict=True))
             if of_main > MAIN_THREAD_SHARE or of_all > PROCESS_SHARE or not self._has_slept:
                 self._worked_s = now_s
-            self._began_s, self._spent_s, self._has_slept = now_s, spent_s, False
+            self._began_s = now_s
+            self._spent_s = spent_s
+            self._has_slept = False
         return self._worked_s
 
 

@@ -57,7 +57,8 @@ class Proxy:
             raise ProxyFailed(f"{self.variable} is not the URL of an HTTP or SOCKS proxy", fix)
         user, _, password = map(unquote, (found["login"] or "").partition(":"))
         port = int(found["port"] or (80 if scheme == "http" else 1080))
-        kind, resolves_names = ProxyType[SCHEMES[scheme]], scheme != "socks4"
+        kind = ProxyType[SCHEMES[scheme]]
+        resolves_names = scheme != "socks4"
         place = Endpoint(found["host"].strip("[]"), port)
         try:
             if scheme == "http":

@@ -57,7 +57,8 @@ def _socket_errors(timeout_s: float) -> Iterator[None]:
 def _receive(sock: socket.socket, decoder: msgspec.msgpack.Decoder[Any], deadline_s: float) -> Any:
     """Read exactly one frame, leaving later bytes in the socket."""
     reader = FrameReader(decoder)
-    missing, header = HEADER.size, b""
+    missing = HEADER.size
+    header = b""
     while True:
         sock.settimeout(max(0.001, deadline_s - time.monotonic()))
         data = sock.recv(min(missing, SCRATCH_BYTES // 2))

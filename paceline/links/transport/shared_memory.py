@@ -14,7 +14,8 @@ from paceline.errors import AddressError
 from paceline.utils.posix import fcntl, memfd_create
 
 ALIGN_BYTES = 64
-F_ADD_SEALS, F_GET_SEALS = 1033, 1034
+F_ADD_SEALS = 1033
+F_GET_SEALS = 1034
 """Linux's values, which the `fcntl` module of some Pythons lacks."""
 
 SEALS = 0x0002 | 0x0004
@@ -111,7 +112,8 @@ def free_bytes() -> int:
     for line in _lines("/proc/meminfo"):
         if line.startswith("MemAvailable:"):
             free = int(line.split()[1]) * 1024
-    limit, used = _lines("/sys/fs/cgroup/memory.max"), _lines("/sys/fs/cgroup/memory.current")
+    limit = _lines("/sys/fs/cgroup/memory.max")
+    used = _lines("/sys/fs/cgroup/memory.current")
     if limit and used and limit[0].isdecimal():
         stat = dict(line.split() for line in _lines("/sys/fs/cgroup/memory.stat"))
         reclaimable = int(stat.get("inactive_file", 0)) + int(stat.get("active_file", 0))  # the page cache

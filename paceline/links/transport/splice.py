@@ -20,7 +20,8 @@ class _Direction:
     """The bytes on their way from `source` to `target`. It reads again only when all of them have been sent."""
 
     def __init__(self, source: socket.socket, target: socket.socket, first: bytes) -> None:
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.unsent = memoryview(first)
         self.has_ended = False
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
@@ -76,7 +77,8 @@ class Splice:
         on_closed: Callable[[Splice], object],
     ) -> None:
         self.copied_bytes = 0
-        self._loop, self._on_closed = loop, on_closed
+        self._loop = loop
+        self._on_closed = on_closed
         self._directions = [_Direction(one, other, first), _Direction(other, one, first)]
         self._events = {one: 0, other: 0}
         self._handlers = {sock: functools.partial(self._ready, sock) for sock in self._events}
@@ -106,13 +108,15 @@ class Splice:
 
     def _watch(self) -> None:
         for outgoing, incoming in zip(self._directions, reversed(self._directions), strict=True):
-            sock, reads = outgoing.source, outgoing.wants_input
+            sock = outgoing.source
+            reads = outgoing.wants_input
             self._set_events(sock, reads * selectors.EVENT_READ | bool(incoming.unsent) * selectors.EVENT_WRITE)
             if reads and isinstance(sock, TlsSocket) and sock.pending():  # `select` does not report these bytes.
                 self._loop.call_soon(self._ready, sock, selectors.EVENT_READ)
 
     def _set_events(self, sock: socket.socket, events: int) -> None:
-        before, self._events[sock] = self._events[sock], events
+        before = self._events[sock]
+        self._events[sock] = events
         if events and events != before:
             (self._loop.modify if before else self._loop.register)(sock, events, self._handlers[sock])
         elif before and not events:

@@ -98,7 +98,9 @@ class TlsSocket(ssl.SSLSocket):
         """Read all available records, up to `TURN_BYTES`, because `select` does not report data buffered by TLS."""
         if self.gettimeout() != 0:
             return super().recv_into(buffer, nbytes, flags)
-        view, read, got = memoryview(buffer), self._sslobj.read, 0
+        view = memoryview(buffer)
+        read = self._sslobj.read
+        got = 0
         limit = min(len(view), TURN_BYTES)
         try:
             while got < limit and (count := read(RECORD_BYTES, view[got:])):
@@ -112,10 +114,12 @@ class TlsSocket(ssl.SSLSocket):
 
     def sendmsg(self, buffers: Iterable[Any]) -> int:  # type: ignore[override]
         """Send as much as possible. The next call must start with the unsent bytes."""
-        write, sent = self._sslobj.write, 0
+        write = self._sslobj.write
+        sent = 0
         try:
             for chunk in coalesce(buffers):
-                start, size = 0, len(chunk)
+                start = 0
+                size = len(chunk)
                 while start < size:
                     start += (count := write(chunk[start:]))
                     sent += count
@@ -158,7 +162,8 @@ def coalesce(buffers: Iterable[Any]) -> Iterator[memoryview]:
                 continue
         if small:
             yield memoryview(b"".join(small))
-            small, total = [], 0
+            small = []
+            total = 0
         if len(buffer) >= RECORD_BYTES:
             yield memoryview(buffer)
     if small:
@@ -194,7 +199,8 @@ def encrypt(sock: socket.socket, address: str, expected: str, server_name: str =
 @functools.cache
 def _client_context() -> ssl.SSLContext:
     context = _context(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # certificates are verified by digest
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # certificates are verified by digest
     return context
 
 

@@ -140,7 +140,8 @@ class _SharedPass:
         if not is_graph_kept() and is_plain:
             self._call = None
         if is_plain and (self._may_repeat or not self._has_run):
-            self._has_run, self._draws = True, self._draws if self._call else None  # They hold the inputs.
+            self._has_run = True
+            self._draws = self._draws if self._call else None  # They hold the inputs.
             return passed_on
         given = {index: each for index, each in zip(self._positions, gradients, strict=True) if each is not None}
         reason = REPEATS_BACKWARD if is_plain else DIFFERENTIATES

@@ -19,7 +19,8 @@ NEAR_ECHO_S = 0.05
 GRANT_SHARE = 0.01
 """The limit of the larger probes, because each exists about five times in a machine's memory."""
 
-NOISE, NOISE_S = 2.0, 0.003
+NOISE = 2.0
+NOISE_S = 0.003
 """Two links count as equal unless a transfer differs by this factor and this time, since probes disturb each other."""
 
 MAX_PATHS = 300

@@ -57,7 +57,8 @@ MAX_REPEATS = 5
 NOISE = 1.25
 """Machines with one kind of device count as equal if their trials differ by less than this factor."""
 
-OPTIMIZER_ELEMENTS, OPTIMIZER_TENSORS = 2**20, 8
+OPTIMIZER_ELEMENTS = 2**20
+OPTIMIZER_TENSORS = 8
 """The limits of a trial step."""
 
 OPTIMIZER_STEPS = 3
@@ -75,7 +76,8 @@ NO_BLOCKS = "the model has no list of blocks; name them in parallel.blocks"
 
 
 def with_links(profile: Profile, links: list[list[Link]]) -> Profile:
-    profile, pairs = replace(profile, links=links), zip(profile.machines, links[0], strict=True)
+    pairs = zip(profile.machines, links[0], strict=True)
+    profile = replace(profile, links=links)
     return replace(profile, machines=[replace(each, latency_s=s, bits_per_s=bits) for each, (s, bits) in pairs])
 
 

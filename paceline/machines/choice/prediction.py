@@ -15,7 +15,8 @@ from paceline.split.control_rounds import hops as control_hops
 from paceline.split.sharing.memory import MARGINS
 from paceline.split.sharing.messages import INT8_SCALE
 
-ALONE_S, TOGETHER_S = 0.005, 0.01
+ALONE_S = 0.005
+TOGETHER_S = 0.01
 """paceline's own work in a step on one machine and on several."""
 
 STEP_LATENCIES = 2

@@ -14,7 +14,8 @@ from paceline.machines.choice.ways import WHOLE_PASSES, Profile, Way
 MAX_SUM_S = 2.0
 """If the gradients need longer on the link, a pipeline may well win, and trials cost less than steps without one."""
 
-SURE_PASSES, SURE_S = 3, 60.0
+SURE_PASSES = 3
+SURE_S = 60.0
 """A machine is left out for its speed only after so many warm passes, or after two that have taken so long."""
 
 

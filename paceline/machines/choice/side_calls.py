@@ -18,7 +18,8 @@ from paceline.split.sharing.lazy_tensor import UnknownShape
 from paceline.split.sharing.resumable import Resumable, then
 from paceline.split.sharing.shared_model import Call, SharedModel
 
-SAMPLES, SAMPLE_EVERY = 5, 16
+SAMPLES = 5
+SAMPLE_EVERY = 16
 """After a module's first calls, only every so many are timed, because that waits for the device."""
 
 COUNTED_STEPS = 3

@@ -11,13 +11,16 @@ from paceline.machines.choice import prediction
 from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
 
-WARM_UP_STEPS, FIRST_STEPS = 2, 3
+WARM_UP_STEPS = 2
+FIRST_STEPS = 3
 """After a change of the way, the first steps allocate memory and are ignored. The next ones are reviewed."""
 
 LONG_STEP_S = 5.0
 """A first step of this length corrects the shares. It allocates memory, which misleads too much to move blocks."""
 
-WINDOW_STEPS, WINDOW_S, MAX_WINDOW_S = 5, 10.0, 160.0
+WINDOW_STEPS = 5
+WINDOW_S = 10.0
+MAX_WINDOW_S = 160.0
 """Later steps are compared in windows of this length. It doubles after each review that changes nothing."""
 
 CHANGE = 1.25
@@ -26,7 +29,8 @@ CHANGE = 1.25
 SAME_SIZE = 1.15
 """Batches whose sizes differ by less than this factor count as the same work."""
 
-MIN_SWITCH_GAIN, MIN_BALANCE_GAIN = 0.08, 0.04
+MIN_SWITCH_GAIN = 0.08
+MIN_BALANCE_GAIN = 0.04
 """Another way on several machines must save this share of a step. Another balance is predicted better."""
 
 

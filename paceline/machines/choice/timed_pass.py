@@ -24,7 +24,8 @@ from paceline.split.sharing.interception import Invocation
 from paceline.split.sharing.placement import Placement, Unit
 from paceline.split.sharing.saved_tensors import SavedTensors
 
-MIN_GROWTH_S, MAX_GROWTH = 0.025, 0.9
+MIN_GROWTH_S = 0.025
+MAX_GROWTH = 0.9
 """A CPU's first pass of a size waits in the kernel for new pages, which the steps will reuse.
 
 The kernel counts that time in ticks, so a layer is credited only with several of them, and with at most this share.

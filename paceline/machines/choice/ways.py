@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from paceline.machines.choice.links import Link
 from paceline.machines.divided.cost import DivisionCost
 
-FIRST, LAST, PREVIOUS = -1, -2, -3
+FIRST = -1
+LAST = -2
+PREVIOUS = -3
 """Where a layer outside the blocks runs: on the first stage, on the last, or with the layer before it."""
 
 

@@ -11,7 +11,8 @@ from paceline.machines.choice.timing import SHORT_PASS_S
 from paceline.machines.choice.ways import STAGES, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 
-MANY_PASSES, MAX_WATCHED_SLOWDOWN = 16, 5.0
+MANY_PASSES = 16
+MAX_WATCHED_SLOWDOWN = 5.0
 """The machines watch the first step if so many passes would use more of them, and if none is so much slower."""
 
 

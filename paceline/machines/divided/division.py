@@ -51,11 +51,14 @@ SQUEEZED = "the shape of the model's output changes for a single example, as it 
 
 MAX_REASON = 200
 
-WHOLE_DRAW, PART_DRAW = 0.999, 0.001
+WHOLE_DRAW = 0.999
+PART_DRAW = 0.001
 """A number that is drawn once for a batch would be drawn once on each machine. Trials make that visible."""
 
 
-MAX_CHILDREN, MIN_CHILD_WEIGHTS, MAX_OWN_S = 4, 0.75, 0.005
+MAX_CHILDREN = 4
+MIN_CHILD_WEIGHTS = 0.75
+MAX_OWN_S = 0.005
 """A module's work lies in a few submodules if they have this share of its weights, and its own code is not slow."""
 
 

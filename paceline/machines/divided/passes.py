@@ -260,7 +260,8 @@ class ForwardPass(DividedPass):
             leaf.grad = None
         joined = {i: own[i] for i, (_, has_rows, is_divided) in enumerate(self._inputs) if has_rows and not is_divided}
         whole = {i: leaf for i, (leaf, has_rows, _) in enumerate(self._inputs) if not has_rows}
-        total, by_rank = LinkSum(self._channel, "gradients of a body's inputs"), list[Any]()
+        total = LinkSum(self._channel, "gradients of a body's inputs")
+        by_rank = list[Any]()
         with total.adding(whole):
             for index, leaf in whole.items():
                 leaf.grad = own[index]

@@ -160,7 +160,8 @@ class StageFiles(checkpoints.ShardedFiles):
     def _on_load(self, stored: Sequence[tuple[list[str], Sequence[int], str, bool]]) -> None:
         """Return to the saved cuts, so that few tensors travel. A new machine may differ, so it is timed again."""
         whole = self._whole
-        (_, cuts, way, _), has_same_machines = stored[0], all(had_files for *_, had_files in stored)
+        _, cuts, way, _ = stored[0]
+        has_same_machines = all(had_files for *_, had_files in stored)
         if self._mesh.circumstances.precautions:  # The saved way may be the one that has failed a check.
             way = ""
         if self._adaptive is not None:
@@ -175,8 +176,12 @@ class StageFiles(checkpoints.ShardedFiles):
 
     def _load_tensor(self, name: str, source: int, optimizer_index: int | None) -> None:
         """The weight and each part of its state travel apart, so that a rank needs spare room for only one."""
-        whole, saved, channel = self._whole, self._own_files, LinkChannel(self._mesh)
-        shard, receivers, is_source = whole.shard(name), whole.receivers(name), source == self._mesh.rank
+        whole = self._whole
+        saved = self._own_files
+        channel = LinkChannel(self._mesh)
+        shard = whole.shard(name)
+        receivers = whole.receivers(name)
+        is_source = source == self._mesh.rank
         assert saved is not None
         if not (is_source or channel.rank in receivers):
             return

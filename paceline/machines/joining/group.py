@@ -37,7 +37,10 @@ logger = logging.getLogger(__name__)
 IDLE_POLL_S = 0.1
 IDLE_HINT = "Training continues if you stop it, but a restart after a failure waits until it joins again"
 
-FAILED, PREEMPTED, INTERRUPTED, LEAVING = "failed", "preempted", "interrupted", "leaving"
+FAILED = "failed"
+PREEMPTED = "preempted"
+INTERRUPTED = "interrupted"
+LEAVING = "leaving"
 """The topics that the group handles itself, while the script may be busy."""
 
 LEAVE_S = 5.0
@@ -101,8 +104,11 @@ class MachineGroup(GroupLifetime):
         self.signalled: dict[Event, int] = {}
         self.idling: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.idle_exit_code: int | None = None
-        self.has_finished, self.keeps_stages = False, True
-        self._job, self._is_launched, self._offered = job, rank >= 0, device
+        self.has_finished = False
+        self.keeps_stages = True
+        self._job = job
+        self._is_launched = rank >= 0
+        self._offered = device
         self._early: list[tuple[int, str, bytes]] = []
         self._early_files: list[bytes] = []
         self._deliver: Callable[[int, str, bytes], object] = lambda *message: self._early.append(message)
@@ -113,7 +119,9 @@ class MachineGroup(GroupLifetime):
         self._tunnel: Tunnel | None = None
         self._heard: PacelineError | None = None
         """An error that came from another process, and need not be passed on."""
-        links.on_message, links.on_server, links.on_lost = self._on_message, self._on_server, self.failure.report
+        links.on_message = self._on_message
+        links.on_server = self._on_server
+        links.on_lost = self.failure.report
         self.failure.subscribe(self._spread)
         links.start()
 
@@ -249,7 +257,8 @@ class MachineGroup(GroupLifetime):
     def _close_links(self) -> None:
         """Wait until the other machines and server 0 have this machine's messages, since they may still need them."""
         self._tell_peers(LEAVING)
-        began_s, streams = time.monotonic(), self.links.streams
+        began_s = time.monotonic()
+        streams = self.links.streams
         while any(not streams[peer].is_flushed for peer in streams.keys() - self._left):
             is_over = self.failure.error is not None or self.has_finished
             if time.monotonic() - began_s > (LEAVE_S if is_over else self._job.reconnect_s):
@@ -288,7 +297,8 @@ class MachineGroup(GroupLifetime):
             self._left.update(self.links.streams.keys() - {m.SERVER})  # They are told the same.
             self._fail(message.error, message.what, message.fix)
         if isinstance(message, m.Shutdown):
-            self.keeps_stages, self.has_finished = message.keeps_stages, True
+            self.keeps_stages = message.keeps_stages
+            self.has_finished = True
         self._is_idle |= isinstance(message, m.StandBy)
 
     def _fail(self, name: str, what: str, fix: str, verdict: Verdict | None = None) -> None:

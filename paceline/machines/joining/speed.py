@@ -4,7 +4,8 @@ import torch
 
 from paceline.model.passes.trials import read_clock
 
-CPU_SIZE, ACCELERATOR_SIZE = 512, 2048
+CPU_SIZE = 512
+ACCELERATOR_SIZE = 2048
 MEASURE_S = 0.2
 
 
@@ -13,7 +14,8 @@ def measure_flops(device: torch.device) -> float:
     size = CPU_SIZE if device.type == "cpu" else ACCELERATOR_SIZE
     matrix = torch.ones(size, size, dtype=torch.float32, device=device)
     matrix @ matrix  # The first call loads a library.
-    began_s, count = read_clock(device), 0
+    began_s = read_clock(device)
+    count = 0
     while (spent_s := read_clock(device) - began_s) < MEASURE_S or not count:
         matrix @ matrix
         count += 1

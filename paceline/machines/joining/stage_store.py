@@ -46,7 +46,8 @@ class StageStore(StageFolder):
 
     def __init__(self, folder: Path, group: MachineGroup) -> None:
         super().__init__(folder)
-        self._group, self._file = group, stage_file(group.mesh.rank)
+        self._group = group
+        self._file = stage_file(group.mesh.rank)
         self._request = m.CopyStage(-1, False, ())
         self._requests: queue.SimpleQueue[m.CopyStage] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[m.FileWritten] = queue.SimpleQueue()
@@ -72,7 +73,8 @@ class StageStore(StageFolder):
             case m.FileWritten():
                 self._replies.put(message)
             case m.CopyStage():
-                is_new, self._request = message.number != self._request.number, message
+                is_new = message.number != self._request.number
+                self._request = message
                 self._delete(message.keep)
                 if is_new:
                     self._requests.put(message)
@@ -113,7 +115,8 @@ class StageStore(StageFolder):
                     return self._replies.get(timeout=CANCEL_CHECK_S)
             raise CancelledError
 
-        path, uploader = self.path(number, self._file), Uploader(self._post, receive, self._pace)
+        path = self.path(number, self._file)
+        uploader = Uploader(self._post, receive, self._pace)
         progress = TransferProgress(f"copying checkpoint {number} to the run folder", part.nbytes)
         with contextlib.suppress(OSError):
             sync(path)

@@ -45,7 +45,8 @@ def find_coupling(optimizer: Optimizer, device: torch.device) -> str | None:
 
 
 def _compare(whole: _Stage, stages: Sequence[_Stage], device: torch.device) -> str | None:
-    indices, flow = range(len(whole.samples)), Dataflow()
+    indices = range(len(whole.samples))
+    flow = Dataflow()
     for stage, held in zip(stages, (indices[::2], indices[1::2], ()), strict=True):
         for index in set(indices) - set(held):
             stage.release(index)
@@ -87,11 +88,13 @@ class _Stage(SmallCopy):
 
     def release(self, index: int) -> None:
         sample = self.samples[index]
-        sample.grad, sample.data = None, empty_like(sample, sample.device)
+        sample.grad = None
+        sample.data = empty_like(sample, sample.device)
         self.held.remove(index)
 
     def take(self, index: int, source: _Stage) -> None:
-        sample, other = self.samples[index], source.samples[index]
+        sample = self.samples[index]
+        other = source.samples[index]
         state = flat_state(source.optimizer, other)
         drop_state(self.optimizer, [sample])
         load_flat_state(
@@ -103,7 +106,8 @@ class _Stage(SmallCopy):
 
     def set_gradients(self, step: int, scales: Sequence[float]) -> None:
         for index in self.held:
-            sample, generator = self.samples[index], torch.Generator().manual_seed(step * len(self.samples) + index)
+            sample = self.samples[index]
+            generator = torch.Generator().manual_seed(step * len(self.samples) + index)
             sample.grad = (scales[index % 2] * torch.randn(sample.shape, generator=generator, device="cpu")).to(sample)
 
     def step(self, step: int, flow: Dataflow | None) -> None:
@@ -163,7 +167,8 @@ class Dataflow(TorchDispatchMode):
         """The parameters from which Python has read a value during this call, in order."""
 
     def watch(self, call: Any, optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
-        self._owners, self._read = {}, []
+        self._owners = {}
+        self._read = []
         for parameter in parameters:
             entries = [state.get(parameter) for state in custom.states(optimizer)]
             values = [[v for k, v in e.items() if k not in SCALAR_KEYS] if isinstance(e, dict) else e for e in entries]

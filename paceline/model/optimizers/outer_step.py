@@ -15,7 +15,8 @@ OUTER = "paceline_outer"
 def outer_step(optimizer: Optimizer, lr: float, momentum: float) -> None:
     """Apply SGD with Nesterov momentum to the parameters of `optimizer`, and clear their gradients."""
     for parameter in (p for group in optimizer.param_groups for p in group["params"] if p.grad is not None):
-        delta, parameter.grad = parameter.grad, None
+        delta = parameter.grad
+        parameter.grad = None
         if OUTER not in optimizer.state[parameter]:
             optimizer.state[parameter] = {OUTER: torch.zeros_like(parameter)}
         velocity = optimizer.state[parameter][OUTER]

@@ -42,7 +42,8 @@ class SmallCopy:
     """
 
     def __init__(self, optimizer: Optimizer, device: torch.device) -> None:
-        self._device, self._copies = device, dict[int, Any]()
+        self._device = device
+        self._copies = dict[int, Any]()
         self._packages = {type(each).__module__.partition(".")[0] for each in custom.nested(optimizer)} - {"torch"}
         kinds = defaultdict(list)
         for index, group in enumerate(optimizer.param_groups):
@@ -59,7 +60,8 @@ class SmallCopy:
             limit = MAX_ELEMENTS if parameter.numel() <= MAX_ELEMENTS else int(MAX_ELEMENTS ** (1 / parameter.ndim))
             values = torch.randn([min(size, limit) for size in parameter.shape], generator=generator, device="cpu")
             sample.data = (0.01 * values).to(sample)
-        self._chosen, self._states = chosen, set(map(id, custom.states(optimizer)))
+        self._chosen = chosen
+        self._states = set(map(id, custom.states(optimizer)))
         self.optimizer: Any = self._copy(optimizer)
         for group in self.optimizer.param_groups:
             if group.get("lr") == 0:  # A warm-up begins at 0, where a step shows nothing.

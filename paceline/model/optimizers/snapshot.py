@@ -49,7 +49,8 @@ def flat_state(optimizer: Optimizer, parameter: Tensor) -> State:
             return is_flat(key, value)
         return value.is_contiguous() and (value.is_cpu if key in SCALAR_KEYS else value.device == parameter.device)
 
-    entries, flat = [state.get(parameter) for state in custom.states(optimizer)], {}
+    entries = [state.get(parameter) for state in custom.states(optimizer)]
+    flat = {}
     if entries and isinstance(first := entries[0], dict):
         flat = {key: value for key, value in first.items() if is_restorable(key, value)}
         entries[0] = {key: value for key, value in first.items() if key not in flat} or None
@@ -90,7 +91,8 @@ def snapshot(optimizer: Optimizer, stored: Collection[Tensor] = (), is_common: b
         stored: Parameters whose flat state is stored elsewhere. The caller loads that state before `restore`.
         is_common: Whether to leave out all that `flat_state` returns for the parameters. `restore` then keeps that.
     """
-    usage, encoder = custom.usage(optimizer), _Encoder(optimizer, stored, is_common)
+    usage = custom.usage(optimizer)
+    encoder = _Encoder(optimizer, stored, is_common)
     spaces = [
         {
             key: encoder.encode(value)
@@ -110,7 +112,9 @@ def restore(optimizer: Optimizer, data: Bytes, absent: Collection[Tensor] = ()) 
     Raises:
         OptimizerError: The optimizer has another structure, or lacks an object that only its own code can create.
     """
-    usage, decoder, spaces = custom.usage(optimizer), _Decoder(optimizer, absent), custom.namespaces(optimizer)
+    usage = custom.usage(optimizer)
+    decoder = _Decoder(optimizer, absent)
+    spaces = custom.namespaces(optimizer)
     saved, masters, running, usage.is_evaluating = msgspec.msgpack.decode(data)
     if (len(saved), len(masters)) != (len(spaces), len(_masters(optimizer))):
         raise OptimizerError(
@@ -171,7 +175,8 @@ class _Encoder:
         if id(value) in self._positions:
             return ["parameter", self._positions[id(value)]]
         if isinstance(value, Tensor) and is_storable(value) and hasattr(value, "__tensor_flatten__"):
-            (names, context), cls = value.__tensor_flatten__(), type(value)
+            names, context = value.__tensor_flatten__()
+            cls = type(value)
             parts = self.encode([{name: getattr(value, name) for name in names}, context, value.shape, value.stride()])
             return ["subclass", cls.__name__, cls.__module__, parts]
         if isinstance(value, Tensor) and is_storable(value):

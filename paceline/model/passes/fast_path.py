@@ -31,7 +31,8 @@ class _Unfused(ForwardWrapper):
 
     def _run_padded(self, nested: Tensor, kwargs: dict[str, Any]) -> Tensor:
         """`nn.TransformerEncoder` has removed the padding. It must get a nested result to pad with zeros as usual."""
-        lengths, padded = [len(row) for row in nested.unbind()], nested.to_padded_tensor(0.0)
+        lengths = [len(row) for row in nested.unbind()]
+        padded = nested.to_padded_tensor(0.0)
         positions = torch.arange(padded.shape[1], device=padded.device)
         mask = positions >= torch.tensor(lengths, device=padded.device)[:, None]
         output = self.__wrapped__(padded, **kwargs | {"src_key_padding_mask": mask})

@@ -45,7 +45,8 @@ def count_rows(batch: Any) -> int:
 
 def batched_leaves(batch: Any) -> list[int]:
     """Return the positions of the leaves that may have one row per example."""
-    rows, leaves = count_rows(batch), trees.leaves(batch)
+    rows = count_rows(batch)
+    leaves = trees.leaves(batch)
     return [index for index, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and leaf.shape[:1] == (rows,)]
 
 

@@ -81,7 +81,8 @@ class _Autocast(ForwardWrapper):
 
     def __init__(self, module: nn.Module, dtype: torch.dtype, caches: bool) -> None:
         super().__init__(module)
-        self._dtype, self._caches = dtype, caches
+        self._dtype = dtype
+        self._caches = caches
         self._is_entry_point = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -82,7 +82,8 @@ class _Recompute(ForwardWrapper):
     def _run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         versions = _versions(tensors)
-        arguments, state = _copy_containers((args, kwargs), {}), ModelState(self.module)
+        arguments = _copy_containers((args, kwargs), {})
+        state = ModelState(self.module)
         state.copy_values(large_buffers=True).drop_graphs()
         originals = [(args, kwargs)]
 

@@ -202,7 +202,8 @@ class _TensorState:
     def __init__(self, tensor: Tensor) -> None:
         self.data: Tensor = PLAIN_DATA.__get__(tensor)
         self.gradient = tensor.grad if tensor.is_leaf else None
-        self._tensor, self._requires_grad = tensor, tensor.requires_grad
+        self._tensor = tensor
+        self._requires_grad = tensor.requires_grad
         self._tables = [dict(each or {}) for each in self._current_tables()]
 
     def _current_tables(self) -> list[Any]:

@@ -81,7 +81,8 @@ class Replica:
                 found_all: list[Any] = [p.grad for p in self._fused[chunk.index]]
                 foreach_copy_(self._views_of(chunk, out), found_all)
                 return None, out
-        positions, parts = [], []
+        positions = []
+        parts = []
         dtype = dtype_of(chunk.dtype)
         for position, span in enumerate(chunk.slices):
             if (found := self.contributed(chunk, span.tensor, instead)) is not None:
@@ -198,7 +199,8 @@ class Replica:
         for span in chunk.slices if chunk.kind == "frozen" else ():
             self._digests.forget(span.tensor)
         if chunk.index in self._fused:
-            held, new = self._fused[chunk.index], self._views_of(chunk, values)
+            held = self._fused[chunk.index]
+            new = self._views_of(chunk, values)
             if not all(_has_values(parameter, values) for parameter, values in zip(held, new, strict=True)):
                 foreach_copy_(held, new)
         else:

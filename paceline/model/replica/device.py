@@ -53,7 +53,8 @@ class DeviceReplica(Replica):
         return chunk.kind == "buffer" or any(self._tracker.is_dirty(span.tensor) for span in chunk.slices)
 
     def _to_device(self, chunk: Chunk, values: Tensor) -> None:
-        targets, sources = [], []
+        targets = []
+        sources = []
         for span, new in zip(chunk.slices, values.split([span.numel for span in chunk.slices]), strict=True):
             target = self.tensor(chunk, span.tensor)
             target = unversioned(target) if chunk.kind == "buffer" else target.detach()

@@ -48,7 +48,8 @@ class DeviceQueue:
 
     def backlog_s(self) -> float:
         """Return how long after `mark` the devices reached it: infinity if they have not yet, and 0 without a mark."""
-        marks, self._marks = self._marks, []
+        marks = self._marks
+        self._marks = []
         if not all(end.query() for _, end in marks):
             return math.inf
         return max([0.0, *(now.elapsed_time(end) / 1000 for now, end in marks if now.query())])

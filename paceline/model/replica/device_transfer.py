@@ -44,7 +44,8 @@ def upload(values: Tensor, target: Tensor) -> None:
 
 def read_all(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return the tensors on the CPU, with one wait for each device and dtype instead of one for each tensor."""
-    found, groups = list(tensors), defaultdict(list)
+    found = list(tensors)
+    groups = defaultdict(list)
     for position, tensor in enumerate(tensors):
         if not tensor.is_cpu:
             groups[tensor.device, tensor.dtype].append(position)
@@ -94,7 +95,8 @@ class HostCopy:
 
 @torch.no_grad()
 def _copy(pairs: Sequence[tuple[TensorRange, Tensor]], non_blocking: bool) -> None:
-    sources, targets = [], []
+    sources = []
+    targets = []
     for (tensor, start, stop), target in pairs:
         is_whole = stop - start == tensor.numel() and tensor.layout is torch.strided
         sources.append(tensor.detach() if is_whole else flat(tensor)[start:stop])

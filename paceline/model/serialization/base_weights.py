@@ -126,7 +126,8 @@ class ReferringReader(TensorReader):
         return file
 
     def _verified_file(self, name: str) -> TensorReader:
-        file, reference = self._file(name), self._referred[name]
+        file = self._file(name)
+        reference = self._referred[name]
         if name not in self._verified and _digest(file, reference.key, reference.dtype) != reference.digest:
             what = f"{reference.key} in {self.references.bases[reference.base]} has changed since the run started"
             raise SaveError(what, "put the original pretrained files back")

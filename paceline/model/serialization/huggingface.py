@@ -73,7 +73,8 @@ def _full_model(model: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     configs = {"config.json": json.dumps(config, indent=2)}
     if model.can_generate():
         configs["generation_config.json"] = model.generation_config.to_json_string()
-    state, tied = model.state_dict(keep_vars=True), getattr(model, "all_tied_weights_keys", {})
+    state = model.state_dict(keep_vars=True)
+    tied = getattr(model, "all_tied_weights_keys", {})
     keys = {bare: name for name, bare in bare_names(model).items() if state[name] is not state.get(tied.get(name))}
     return configs, {"model.safetensors": keys}
 
@@ -85,7 +86,8 @@ def _adapters(model: Any) -> tuple[dict[str, str], dict[str, dict[str, str]]]:
     names = {id(tensor): name for name, tensor in state.items()}
     is_wrapped = isinstance(model, PeftModel)  # Otherwise transformers' add_adapter() has injected the layers.
     base, prefix = (model.get_base_model(), "") if is_wrapped else (model, "base_model.model.")
-    configs, weights = {}, {}
+    configs = {}
+    weights = {}
     for adapter, config in model.peft_config.items():
         folder = "" if adapter == "default" else f"{adapter}/"
         settings = config.to_dict() | {"inference_mode": True}

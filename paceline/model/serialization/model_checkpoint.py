@@ -57,7 +57,8 @@ class ModelWriter:
 
     def __init__(self, spec: ModelSpec, cuts: Sequence[int] = (), way: str = "", is_lazy: bool = False) -> None:
         self._is_lazy = is_lazy
-        self._spec, self._metadata = spec, {"cuts": json.dumps(list(cuts))} if cuts else {}
+        self._spec = spec
+        self._metadata = {"cuts": json.dumps(list(cuts))} if cuts else {}
         self._metadata |= {"way": way} if way else {}
         self._items: list[Item] = []
         self._spans: list[Span] = []
@@ -130,7 +131,8 @@ class ModelWriter:
 
     def write(self, path: Path) -> tuple[int, int]:
         """Write the file, and return its size in bytes and its CRC-32. Raises SaveError."""
-        items, self._items = self._items, []
+        items = self._items
+        self._items = []
         return tensor_writer.write(
             path, items, self._metadata | {"spans": json.dumps(msgspec.to_builtins(self._spans))}
         )
@@ -207,7 +209,8 @@ class SavedModel:
         return state
 
     def _elements(self, name: str, field: str, start: int, stop: int) -> Tensor:
-        parts, end = [], start
+        parts = []
+        end = start
         for file, span in sorted(self._spans[name, field], key=lambda each: each[1].start):
             if span.start <= end < min(span.stop, stop) or span.start == span.stop == stop:  # It may be empty.
                 parts.append(_range(file, span, end - span.start, min(span.stop, stop) - span.start))

@@ -27,7 +27,8 @@ StateHeader = tuple[tuple[StateEntry, ...], bytes, dict[str, tuple[str, tuple[in
 
 def pack(states: Mapping[int, Mapping[str, Any]]) -> tuple[tuple[StateEntry, ...], list[memoryview]]:
     """Serialize states, keyed by slice position, as entries and tensor bytes. Raises OptimizerError for other types."""
-    entries, payload = [], []
+    entries = []
+    payload = []
     for position, state in sorted(states.items()):
         for key, value in state.items():
             if isinstance(value, Tensor):
@@ -43,7 +44,8 @@ def pack(states: Mapping[int, Mapping[str, Any]]) -> tuple[tuple[StateEntry, ...
 
 def unpack(entries: Sequence[StateEntry], payload: Bytes) -> dict[int, State]:
     """Reverse `pack`, copying the tensors. Raises FrameError if the payload has the wrong size."""
-    view, at = memoryview(payload).cast("B"), 0
+    view = memoryview(payload).cast("B")
+    at = 0
     states: dict[int, State] = {}
     for entry in entries:
         value = entry.value

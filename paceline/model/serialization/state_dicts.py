@@ -139,7 +139,8 @@ def _decode(value: Any, tensors: Mapping[str, Tensor], device: Target = None) ->
         return value
     if KIND not in value:
         return {key: _decode(item, tensors, device) for key, item in value.items()}
-    kind, of = value[KIND], value["of"]
+    kind = value[KIND]
+    of = value["of"]
     if kind in NAMES:
         return NAMES[kind](_decode(of, tensors, device))
     if kind == "tensor":

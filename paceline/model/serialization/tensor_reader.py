@@ -50,7 +50,8 @@ class TensorReader:
 
     def view(self, name: str, start: int, stop: int) -> memoryview:
         """Return the bytes of elements `start` to `stop` of the flattened tensor, without a copy."""
-        offset, width = self._data_start + self._header[name]["data_offsets"][0], ITEMSIZES[self.dtype(name)]
+        offset = self._data_start + self._header[name]["data_offsets"][0]
+        width = ITEMSIZES[self.dtype(name)]
         return self._bytes[offset + start * width : offset + stop * width]
 
     def values(self, name: str, start: int, stop: int) -> Tensor:

@@ -62,7 +62,8 @@ def write(
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     end = 0
     for item in waiting:
-        start, end = end, end + prod(item.shape) * ITEMSIZES[item.dtype]
+        start = end
+        end += prod(item.shape) * ITEMSIZES[item.dtype]
         pairs = item.dtype == "complex128"
         shape = [*item.shape, 2] if pairs else list(item.shape)
         header[item.key] = {
@@ -73,7 +74,8 @@ def write(
     text = json.dumps(header).encode()
     text += b" " * (-(8 + len(text)) % 64)
     head = len(text).to_bytes(8, "little") + text
-    pieces, crc = _pieces(head, waiting), 0
+    pieces = _pieces(head, waiting)
+    crc = 0
     if callable(path):
         path(len(head) + end, pieces)
     else:
@@ -88,7 +90,8 @@ def _pieces(head: bytes, items: Iterable[Item]) -> Iterator[memoryview]:
     yield memoryview(head)
     for item in items:
         yield from [item.data] if isinstance(item.data, memoryview) else item.data
-        item.data, item.keep_alive = NOTHING, None
+        item.data = NOTHING
+        item.keep_alive = None
 
 
 def _write(file: FileIO, data: memoryview, crc: int, checksum: bool) -> int:

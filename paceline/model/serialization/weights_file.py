@@ -115,7 +115,8 @@ def complete_weights(upload: Path, archive: Path, path: Path) -> None:
     """Write the full weights to `path` from a worker's `upload` and the frozen-weight archive. Raises SaveError."""
     sent = TensorReader(upload)
     check_format(upload, sent.metadata, REFERRING_VERSION)
-    contents, aliases = json.loads(sent.metadata.pop("contents")), json.loads(sent.metadata["aliases"])
+    contents = json.loads(sent.metadata.pop("contents"))
+    aliases = json.loads(sent.metadata["aliases"])
     frozen = functools.cache(lambda: ReferringReader(archive))
     items = []
     for name, (dtype, shape, source) in contents.items():
@@ -168,9 +169,11 @@ def _state_dict(path: Path, read: Callable[[ReferringReader, str], Tensor]) -> d
     check_format(path, TensorReader(path).metadata, REFERRING_VERSION)
     file = ReferringReader(path)
     if "complex128" in (metadata := file.metadata):
-        aliases, plain = json.loads(metadata["aliases"]), json.loads(metadata["plain"])
+        aliases = json.loads(metadata["aliases"])
+        plain = json.loads(metadata["plain"])
     else:  # The first release stored each tied name as a metadata key of its own.
-        aliases, plain = {key: value for key, value in metadata.items() if key != "version" and value in file.names}, {}
+        aliases = {key: value for key, value in metadata.items() if key != "version" and value in file.names}
+        plain = {}
     weights = {name: read(file, name) for name in sorted(file.names - {*aliases, *omitted_digests(path)})}
     for name in json.loads(metadata.get("encoded", "[]")):
         weights[name] = state_dicts.from_bytes(bytes(as_bytes(file.tensor(name))))

@@ -20,7 +20,8 @@ from paceline.model.tensor_bytes import dtype_name, dtype_of
 NAME = re.compile(r"\w[\w.-]*")
 """Table names are used as file names."""
 
-IDS, ROWS = "ids", "rows"
+IDS = "ids"
+ROWS = "rows"
 """A table's keys in a state dict."""
 
 _leaves_rows_out = ContextVar("leaves_rows_out", default=False)
@@ -137,7 +138,8 @@ class Embedding(nn.Module):
         skip = int(padding[0]) if padding is not None and padding.size else None
         if skip is not None:
             rows[skip] = 0
-        inverse, rows = inverse.view(ids.shape).to(ids.device), rows.to(ids.device)
+        inverse = inverse.view(ids.shape).to(ids.device)
+        rows = rows.to(ids.device)
         if torch.is_grad_enabled() and self._trains:  # gradients stay on the device, so backward does not block
             rows.requires_grad_().register_post_accumulate_grad_hook(functools.partial(self._on_gradient, keys))
         if self.mode is None:
@@ -185,7 +187,8 @@ class Embedding(nn.Module):
 
     def gradients(self) -> list[tuple[np.ndarray, Tensor]]:
         """Remove and return the accumulated ids [n] and gradients [n, dim], one pair per lookup."""
-        found, self._gradients = self._gradients, []
+        found = self._gradients
+        self._gradients = []
         return [(ids, rows.cpu()) for ids, rows in found]
 
     def update(self, version: int = 0) -> None:
@@ -212,7 +215,9 @@ class Embedding(nn.Module):
         if self._table is not None and len(self._table):
             what = f"table {spec.name} was trained before prepare(), or loaded, and those rows would be lost"
             raise ModelError(what, "prepare the model first, or continue the earlier run with --resume")
-        self._table, self._remote, self.spec = None, home, spec
+        self._table = None
+        self._remote = home
+        self.spec = spec
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)

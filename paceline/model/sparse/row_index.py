@@ -83,17 +83,20 @@ class RowIndex:
 
     def _rebuild(self, buckets: int, without: np.ndarray | None = None) -> None:
         occupied = np.flatnonzero(self._slots >= 0)
-        keys, slots = self._keys[occupied], self._slots[occupied].astype(np.int64)
+        keys = self._keys[occupied]
+        slots = self._slots[occupied].astype(np.int64)
         if without is not None:
             stays = ~np.isin(slots, without)
-            keys, slots = keys[stays], slots[stays]
+            keys = keys[stays]
+            slots = slots[stays]
         self._allocate(buckets)
         self._put(keys, slots)
 
     def _put(self, ids: np.ndarray, slots: np.ndarray) -> None:
         """Insert new ids in parallel. An id whose bucket is taken or overwritten probes the next one."""
         self._latest = self._latest[0][:0], self._latest[1][:0]
-        buckets, pending = self._buckets(ids), np.arange(len(ids))
+        buckets = self._buckets(ids)
+        pending = np.arange(len(ids))
         while pending.size:
             here = buckets[pending]
             tries = pending[self._slots[here] < 0]
@@ -108,7 +111,8 @@ class RowIndex:
         parts = []
         while count and self._free:
             free = self._free.pop()
-            part, rest = free[-count:], free[:-count]
+            part = free[-count:]
+            rest = free[:-count]
             if rest.size:
                 self._free.append(rest)
             parts.append(part)

@@ -51,7 +51,9 @@ def update(rule: RowRule, rows: Tensor, state: Tensor, gradients: Tensor, lr: fl
             state.add_(gradients.square().mean(1, keepdim=True))
             rows.addcdiv_(gradients, state.sqrt().add_(rule.eps), value=-lr)
         case Adam():
-            first, second, steps = state[:, :dim], state[:, dim : 2 * dim], state[:, 2 * dim :]
+            first = state[:, :dim]
+            second = state[:, dim : 2 * dim]
+            steps = state[:, 2 * dim :]
             steps.add_(1)
             first.lerp_(gradients, 1 - rule.beta1)
             second.mul_(rule.beta2).addcmul_(gradients, gradients, value=1 - rule.beta2)
@@ -60,7 +62,8 @@ def update(rule: RowRule, rows: Tensor, state: Tensor, gradients: Tensor, lr: fl
         case FTRL():
             # Only the component of the paper's z within +-l1 is stored. The rest follows from the current weight
             # and lr, so changing lr does not move any weight.
-            squares, held = state[:, :dim], state[:, dim:]
+            squares = state[:, :dim]
+            held = state[:, dim:]
             squares.addcmul_(gradients, gradients)
             size = lr / squares.sqrt().add_(rule.beta + lr * rule.l2)
             size.nan_to_num_(0.0, posinf=0.0)  # with beta = 0, before the first gradient

@@ -36,7 +36,8 @@ class TableShard:
     def __init__(self, spec: TableSpec, shard: int = 0, shards: int = 1) -> None:
         self.spec = spec
         self.dtype = dtype_of(spec.dtype)
-        self._shard, self._shards = shard, shards
+        self._shard = shard
+        self._shards = shards
         self._index = RowIndex()
         self._width = spec.dim + row_optimizers.state_width(spec.rule, spec.dim)
         self._memory = _RowArena(self._width * self.dtype.itemsize)
@@ -59,7 +60,8 @@ class TableShard:
         if stored.all():
             return self._gather(slots)
         rows = torch.empty((len(ids), self.spec.dim), dtype=self.dtype, device="cpu")
-        there, new = np.flatnonzero(stored), np.flatnonzero(~stored)
+        there = np.flatnonzero(stored)
+        new = np.flatnonzero(~stored)
         rows[torch.from_numpy(there)] = self._gather(slots[there])
         rows[torch.from_numpy(new)] = initial_rows(self.spec, ids[new])
         return rows
@@ -100,7 +102,8 @@ class TableShard:
             self._grow(int(slots.max()) + 1)
             self._initialize(ids[new], slots[new])
         self._touched[slots] = version
-        dim, rate = self.spec.dim, (self.spec.rule.lr if lr is None else lr) * lr_scale
+        dim = self.spec.dim
+        rate = (self.spec.rule.lr if lr is None else lr) * lr_scale
         if isinstance(self.spec.rule, SGD):
             where = torch.from_numpy(slots)[:, None].expand(-1, dim)  # three times as fast as index_add_
             self._rows.scatter_add_(0, where, gradients.mul_(-rate))
@@ -180,7 +183,8 @@ class TableShard:
 
     def _check(self, ids: np.ndarray) -> None:
         if self.spec.rows and len(ids):
-            low, high = int(ids.min()), int(ids.max())
+            low = int(ids.min())
+            high = int(ids.max())
             if low < 0 or high >= self.spec.rows:
                 wrong = low if low < 0 else high
                 raise FrameError(f"id {wrong} in table {self.spec.name} of {self.spec.rows} rows")

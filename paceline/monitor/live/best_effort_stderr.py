@@ -37,7 +37,8 @@ class BestEffortStderr:
             yield
         finally:
             with self._lock:
-                terminal, self._terminal = self._terminal, None
+                terminal = self._terminal
+                self._terminal = None
                 if terminal is not None:
                     try:
                         self._send_backlog(terminal, math.inf)

@@ -38,7 +38,8 @@ class MachinesProgress(Progress):
         return Text(self._line(), "bold")
 
     def _line(self) -> str:
-        status, leader = CONTROL.sub("", str(self._status)), self._totals.processes["worker-0"]
+        status = CONTROL.sub("", str(self._status))
+        leader = self._totals.processes["worker-0"]
         if leader.last_step is None:
             return status
         position = self._progress()
@@ -49,7 +50,8 @@ class MachinesProgress(Progress):
 
     def _print_status(self) -> None:
         """Print only a change. Mere progress is printed less often as the run gets longer."""
-        now_s, (status, updates) = time.monotonic(), self._printed_state
+        now_s = time.monotonic()
+        status, updates = self._printed_state
         if str(self._status) != status or (self._updates != updates and now_s >= self._next_line_s):
             self._printed_state = str(self._status), self._updates
             self._next_line_s = now_s + min(MAX_PLAIN_PERIOD_S, (now_s - self._began_s) / 10) - PLAIN_PERIOD_S

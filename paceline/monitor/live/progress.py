@@ -44,7 +44,9 @@ class Progress:
     """
 
     def __init__(self, folder: Path, console: Console, is_read: Callable[[], bool] = lambda: True) -> None:
-        self._folder, self._console, self._is_read = folder, console, is_read
+        self._folder = folder
+        self._console = console
+        self._is_read = is_read
         self._followers: dict[str, LogFollower] = {}
         self._totals = RunTotals()
         self._status = Status("starting")
@@ -142,7 +144,8 @@ class Progress:
                 if isinstance(event, RELEVANT.get(name, ())):
                     self._status_events[name] = event
                 if isinstance(event, ev.Resume):  # An earlier command has shown what came before.
-                    news, choices = [], []
+                    news = []
+                    choices = []
                 elif name == "server-0":
                     news += self._announcements(event)
                 elif isinstance(event, ev.Arrangement) and event.is_joined and not event.measured_s:
@@ -240,7 +243,8 @@ def _bars(unfinished: Mapping[str, Sequence[str]]) -> Iterator[Text]:
     for name, lines in unfinished.items():
         for i, line in enumerate(lines):
             bar = _prefixed(name if not i else " " * len(name), line)
-            bar.no_wrap, bar.overflow = True, "ellipsis"
+            bar.no_wrap = True
+            bar.overflow = "ellipsis"
             yield bar
 
 

@@ -26,7 +26,8 @@ class MergedErrors:
 
     def __init__(self) -> None:
         self._unfinished = defaultdict[int, bytes](bytes)
-        self._printed, self._shown = Counter[tuple[int, bytes]](), Counter[bytes]()
+        self._printed = Counter[tuple[int, bytes]]()
+        self._shown = Counter[bytes]()
 
     def add(self, device: int, data: bytes) -> bytes:
         """Return what to show. An unfinished line, such as a progress bar, waits only if it is a diagnostic."""
@@ -64,7 +65,8 @@ class Line:
     stayed: bool = False
 
     def clear(self) -> None:
-        self.text, self.length = bytearray(), 0
+        self.text = bytearray()
+        self.length = 0
 
     def __str__(self) -> str:
         if self.length <= MAX_LINE_BYTES:
@@ -109,13 +111,15 @@ class Screen:
                 line.clear()
                 line.rewritten = True
         self._write(data, start, len(data))
-        finished, self._finished = self._finished, []
+        finished = self._finished
+        self._finished = []
         return finished
 
     def end(self) -> list[str]:
         """Flush and return the unfinished lines."""
         left = self.unfinished
-        self._lines, self._row = [Line()], 0
+        self._lines = [Line()]
+        self._row = 0
         return left
 
     def _write(self, data: bytes, start: int, end: int) -> None:
@@ -163,12 +167,15 @@ class Screen:
         if again > 0:
             self._lines[:0] = [Line(rewritten=True) for _ in range(again)]
             self._row += again
-        self._row, self._moved_up = max(0, self._row - count), True
+        self._row = max(0, self._row - count)
+        self._moved_up = True
         for line in self._lines[self._row + 1 :]:
             line.stayed = False
 
     def _finish(self, count: int) -> None:
         """Finish the first `count` lines, dropping progress bars that were erased."""
-        done, self._lines = self._lines[:count], self._lines[count:]
-        self._row, self._moved_up = self._row - count, False
+        done = self._lines[:count]
+        self._lines = self._lines[count:]
+        self._row -= count
+        self._moved_up = False
         self._finished += [str(line) for line in done if not line.rewritten or line.text.strip()]

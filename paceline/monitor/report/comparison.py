@@ -137,7 +137,8 @@ def compare(
     curves = {folder: curve(folder) for folders in runs.values() for folder in folders}
     windows: dict[str, float] = {}
     if baseline is not None:
-        alone, first = runs[baseline.label], next(iter(runs.values()))
+        alone = runs[baseline.label]
+        first = next(iter(runs.values()))
         windows[baseline.label] = window = _matching_window(curves[alone[0]], curves[first[0]])
         curves |= {folder: curve(folder, window) for folder in alone}
     metrics = list(dict.fromkeys(name for found in curves.values() for name in found.metrics))

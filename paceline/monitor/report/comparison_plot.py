@@ -16,7 +16,8 @@ BAR_HEIGHT = 0.45
 """A fraction of the row height. The label takes the rest."""
 
 DASHES = ("-", "--", ":")
-LINE, LABEL = 0.055, 9
+LINE = 0.055
+LABEL = 9
 """A label's height as a fraction of the axis, and its font size."""
 
 

@@ -88,10 +88,12 @@ def _ranking(comparison: Comparison) -> str:
 
 def ties(row: Row, other: Row, key: str) -> bool:
     """Return whether two methods' values are within `TIE`, or their ranges over the seeds overlap."""
-    mine, theirs = getattr(row, key), getattr(other, key)
+    mine = getattr(row, key)
+    theirs = getattr(other, key)
     if mine is None or theirs is None:
         return mine is theirs
-    (least, greatest), (their_least, their_greatest) = row.range_of(key), other.range_of(key)
+    least, greatest = row.range_of(key)
+    their_least, their_greatest = other.range_of(key)
     is_little = abs(mine - theirs) <= TIE * min(abs(mine), abs(theirs))
     return is_little or (least <= their_greatest and their_least <= greatest)
 
@@ -105,8 +107,11 @@ def _result(target: float | None, rows: list[Row], timed: list[Row]) -> str:
             return "No run reached a target loss, so there is no time to compare"
         nearest = min(ended)
         return f"No run reached a loss of {target:.3g}: {nearest[1]} came nearest, ending at {nearest[0]:.3g}"
-    what, best, last = f"a loss of {target:.3g}", timed[0], timed[-1]
-    best_s, last_s = _to_target_s(best), _to_target_s(last)
+    what = f"a loss of {target:.3g}"
+    best = timed[0]
+    last = timed[-1]
+    best_s = _to_target_s(best)
+    last_s = _to_target_s(last)
     first = [row for row in timed if ties(row, best, "to_target_s")]
     names = with_and([row.label for row in first])
     seeds = min(len(row.folders) for row in first)

@@ -41,7 +41,8 @@ def curve(folder: Path, window: float = WINDOW) -> Curve:
     logs = (zip(repeat(name), replay(path, ev.Update, ev.Step, ev.Log)) for name, path in files.items())
     points = Downsampled[tuple[float, float, float, float]]()
     metrics: defaultdict[str, Downsampled[tuple[float, float]]] = defaultdict(Downsampled)
-    applied, counters = Throughput(start_s), defaultdict[str, int](int)
+    applied = Throughput(start_s)
+    counters = defaultdict[str, int](int)
     mean = weight = 0.0
     sent = not_finite = logged = 0
     keep = 1 - 1 / window
@@ -57,7 +58,8 @@ def curve(folder: Path, window: float = WINDOW) -> Curve:
                     not_finite += key == "loss"
                 elif key == "loss":
                     logged += 1
-                    mean, weight = keep * mean + (1 - keep) * value, keep * weight + (1 - keep)
+                    mean = keep * mean + (1 - keep) * value
+                    weight = keep * weight + (1 - keep)
                     points.add((event.t - start_s, applied.examples, mean / weight, sent))
                 else:
                     metrics[key].add((event.t - start_s, value))

@@ -44,7 +44,8 @@ def speed_line(events: Iterable[ev.TypedEvent]) -> str:
 
     A second line names the largest loss of time, if the machines have measured it.
     """
-    steps_s, last = deque[float](maxlen=MAX_STEPS), ev.Arrangement(0.0)
+    steps_s = deque[float](maxlen=MAX_STEPS)
+    last = ev.Arrangement(0.0)
     for event in events:
         if isinstance(event, ev.Step):
             steps_s.append(event.seconds)
@@ -73,7 +74,8 @@ def _comparison(step_s: float, last: ev.Arrangement) -> str:
     if not last.alone_s:
         return f"{took}. It was not compared with one machine, because no comparable whole pass was timed."
     if not 1 / SAME_WORK <= last.measured_s / step_s <= SAME_WORK:
-        step_s, took = last.measured_s, f"{took}. Around step {last.step:,} it took {in_seconds(last.measured_s)}"
+        step_s = last.measured_s
+        took = f"{took}. Around step {last.step:,} it took {in_seconds(last.measured_s)}"
     alone = f"the fastest single machine ({in_seconds(last.alone_s)}, estimated from its timed passes)"
     return f"{took}, {_compared(step_s, last.alone_s)} {alone}."
 
@@ -93,5 +95,6 @@ def choice_lines(events: Iterable[ev.Arrangement]) -> list[str]:
             candidates = event.candidates or candidates
             chosen.append(event.text)
         else:
-            candidates, chosen = event.candidates or candidates, [f"chosen: {event.way} ({event.flags})", *event.idle]
+            candidates = event.candidates or candidates
+            chosen = [f"chosen: {event.way} ({event.flags})", *event.idle]
     return [line for line in (*candidates, *chosen) if line]

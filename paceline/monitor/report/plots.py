@@ -38,7 +38,8 @@ LABEL_SHARE = 0.007
 
 def draw_run(folder: Path, path: Path) -> None:
     """Save a plot of the loss, each worker's time breakdown, gradient staleness and any pipeline timelines."""
-    summary, found = load_summary(folder), curve(folder)
+    summary = load_summary(folder)
+    found = curve(folder)
     figure, (left, middle, right) = make_figure(3)
     every = slice(None, None, len(found.loss) // POINTS + 1)
     left.plot(found.seconds[every], found.loss[every], color=COLOURS[0], linewidth=1.8)
@@ -120,7 +121,8 @@ def save(figure: Any, path: Path, title: str) -> None:
 
 def _add_timelines(figure: Any, timelines: list[Timeline]) -> None:
     """Extend a figure that has one row of panels with a full-width panel for each timeline."""
-    shown, panels = most_idle(timelines), figure.axes
+    shown = most_idle(timelines)
+    panels = figure.axes
     heights = [0.4 * len(timeline.idle) for timeline in shown]
     grid = figure.add_gridspec(1 + len(shown), len(panels), height_ratios=[figure.get_figheight() - 1.5, *heights])
     figure.set_figheight(figure.get_figheight() + sum(heights) + 0.9 * len(shown))  # Labels need the extra inches.

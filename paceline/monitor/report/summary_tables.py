@@ -102,7 +102,8 @@ def show_table(shown: Table, console: Console) -> None:
     first = _select_columns(shown, range(count))
     first.title = shown.title
     for width, column in zip(widths, first.columns, strict=True):
-        column.width, column.overflow = width, "fold"
+        column.width = width
+        column.overflow = "fold"
     first.padding = (0, gap, 0, 0)
     console.print(first)
     if count < len(least):
@@ -207,7 +208,8 @@ def predicted(calibration: Calibration) -> Table:
     made = table("A worker's step: predicted and measured", "", "predicted", "measured", "error")
     for key, what in PREDICTED.items():
         show_it = in_bytes if key.endswith("_bytes") or key.startswith("bytes_") else in_milliseconds
-        before, after = getattr(calibration.predicted, key), getattr(calibration.measured, key)
+        before = getattr(calibration.predicted, key)
+        after = getattr(calibration.measured, key)
         error = calibration.errors.get(key)
         note = " (as measured)" if key == "compute_s" and calibration.computing == "run" else ""
         if before or after:

@@ -58,7 +58,9 @@ class MLflow:
         if not os.environ.keys() & {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID", "MLFLOW_RUN_ID"} and not run_id:
             mlflow.set_experiment(PROJECT)
         run = mlflow.active_run() or mlflow.start_run(run_id or None, run_name=folder.name)
-        self._mlflow, self._client, self.run_id = mlflow, mlflow.MlflowClient(), str(run.info.run_id)
+        self._mlflow = mlflow
+        self._client = mlflow.MlflowClient()
+        self.run_id = str(run.info.run_id)
         flat = {key: value for key, value in settings.items() if key != "args"}
         flat |= {self._name(f"args.{key}"): value for key, value in settings.get("args", {}).items()}
         # MLflow rejects a change to a parameter, which a resume may bring.

@@ -35,14 +35,18 @@ class Sent(msgspec.Struct):
 
 class Forwarder:
     def __init__(self, name: str, settings_file: Path, warn: Callable[[str], object]) -> None:
-        self._name, self._folder, self._warn = name, settings_file.parent, warn
+        self._name = name
+        self._folder = settings_file.parent
+        self._warn = warn
         self._settings = tomllib.loads(settings_file.read_text("utf-8"))
         self._settings.pop("argv", None)  # A command line may hold secrets.
         self._file = log_file(self._folder, name).with_suffix(".json")
         self._sent = Sent()
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             self._sent = msgspec.json.decode(self._file.read_bytes(), type=Sent)
-        self._status, self._ended, self._has_warned = "", threading.Event(), False
+        self._status = ""
+        self._ended = threading.Event()
+        self._has_warned = False
 
     def end(self, status: str) -> None:
         """Let `run` return once it has sent everything."""
@@ -57,13 +61,16 @@ class Forwarder:
         self._retry(self._save)
         readers: dict[str, PointReader] = {}
         while True:
-            had_ended, is_idle = self._ended.is_set(), True
+            had_ended = self._ended.is_set()
+            is_idle = True
             for name, path in paths(self._folder).items():
                 reader = readers.setdefault(name, PointReader(path, self._sent.until_s.get(name, 0.0)))
                 points = self._retry(reader.read)
                 if reader.was_rolled_back and isinstance(tracker, TensorBoard):
                     self._retry(tracker.purge)
-                    readers, self._sent.until_s, is_idle = {}, {}, False
+                    readers = {}
+                    self._sent.until_s = {}
+                    is_idle = False
                     break
                 is_idle &= points is None
                 if points:

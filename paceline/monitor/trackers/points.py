@@ -30,7 +30,8 @@ class PointReader:
         self.has_failure = False
         """Whether a federation has paused or failed."""
         self.was_rolled_back = False
-        self._follower, self._is_skipping = LogFollower(path), True
+        self._follower = LogFollower(path)
+        self._is_skipping = True
         self._window: list[ev.Update] = []
         self._throughput: Throughput | None = None
 
@@ -44,7 +45,8 @@ class PointReader:
     def _convert(self, event: ev.TypedEvent) -> Iterator[Point]:
         if self._is_skipping and event.t <= self.until_s:
             return
-        self._is_skipping, self.until_s = False, max(self.until_s, event.t)
+        self._is_skipping = False
+        self.until_s = max(self.until_s, event.t)
         match event:
             case ev.Log():
                 name = self._follower.path.stem
@@ -74,7 +76,8 @@ class PointReader:
                 yield Point("step/round", event.round, event.t, _numbers("evaluation/{}", event.metrics))
 
     def _close_window(self) -> Iterator[Point]:
-        updates, self._window = self._window, []
+        updates = self._window
+        self._window = []
         if ages := [each.staleness for update in updates for each in update.contributions]:
             values = {"run/staleness": fmean(ages)}
             if self._throughput and self._throughput.seconds:

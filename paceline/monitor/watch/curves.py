@@ -22,7 +22,8 @@ class Axes:
     def __init__(self, steps: Mapping[int, list[ev.Step]], resumes: list[ev.Resume], now_s: float) -> None:
         self._start_s = min((each[0].t - each[0].seconds for each in steps.values() if each), default=now_s)
         self._pauses = [(max(self._start_s, e.t - e.pause_s), e.t) for e in resumes]
-        self._times, self._counts = [0.0], [0]
+        self._times = [0.0]
+        self._counts = [0]
         for e in sorted((e for each in steps.values() for e in each), key=lambda e: e.t):
             if e.step >= self._counts[-1]:
                 self._times.append(self.seconds(e.t))
@@ -44,7 +45,8 @@ class Axes:
         after = bisect_left(self._times, seconds)
         if after in (0, len(self._times)):
             return self._counts[after and -1]
-        (from_s, until_s), (low, high) = self._times[after - 1 : after + 1], self._counts[after - 1 : after + 1]
+        from_s, until_s = self._times[after - 1 : after + 1]
+        low, high = self._counts[after - 1 : after + 1]
         return low + int((high - low) * ((seconds - from_s) / (until_s - from_s)))
 
     def of_worker(self, rank: int, time_s: float, step: int) -> tuple[float, float]:
@@ -68,8 +70,10 @@ def binned(xs: Column, ys: Column) -> Points:
     >>> binned([1, 1, 2, 3], [1e308, 1e308, None, 5])
     [(1.0, 1e+308), (3.0, 5.0)]
     """
-    x, y = np.array(xs, float), np.array(ys, float)
-    x, y = x[np.isfinite(y)], y[np.isfinite(y)]
+    x = np.array(xs, float)
+    y = np.array(ys, float)
+    x = x[np.isfinite(y)]
+    y = y[np.isfinite(y)]
     if not len(x):
         return []
     bins: NDArray[np.int64] = (BINS * (x - x.min()) / (np.ptp(x) or 1)).astype(int)
@@ -92,7 +96,9 @@ def slopes(totals: Points) -> Points:
     """
     if len(totals) < 2:
         return []
-    count, low, high = min(BINS, len(totals) // 5 or 1), totals[0][0], totals[-1][0]
+    count = min(BINS, len(totals) // 5 or 1)
+    low = totals[0][0]
+    high = totals[-1][0]
     edges = {bisect_left(totals, low + (high - low) * i / count, key=lambda p: p[0]) for i in range(count)}
     kept = [totals[i] for i in sorted(edges) if i < len(totals) - 1] + totals[-1:]
     return [(x1, (y1 - y0) / (x1 - x0)) for (x0, y0), (x1, y1) in pairwise(kept) if x1 > x0 and y1 >= y0]

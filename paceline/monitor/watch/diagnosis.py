@@ -20,7 +20,8 @@ class Profile:
     """The mean step of a worker. The first of `steps` is only the baseline of the counters."""
 
     def __init__(self, rank: int, steps: Sequence[Step]) -> None:
-        self.rank, self.steps = rank, steps[1:]
+        self.rank = rank
+        self.steps = steps[1:]
         self.compute_s = fmean([e.compute_s for e in self.steps])
         # The wait for an epoch's first batch includes the wait for the other workers to finish the previous epoch.
         pairs = [(a, b) for a, b in pairwise(steps) if a.epoch == b.epoch]

@@ -20,7 +20,8 @@ STATUSES = {"completed": "finished", "stopped early": "finished", "privacy budge
 
 def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
     """Figures of the latest round come from the log's tail, so that ε is current while older rounds are being read."""
-    rounds, last = log.rare(ev.Round), log.last(ev.Round) or ev.Round(0.0)
+    rounds = log.rare(ev.Round)
+    last = log.last(ev.Round) or ev.Round(0.0)
     start = log.last(ev.Start, ev.Resume)
     planned = start.rounds if isinstance(start, ev.Start | ev.Resume) else 0
     run = Snapshot(axis="round", status="running" if last.round else "starting")
@@ -29,7 +30,8 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
     applied = ev.applied_rounds([*rounds, last], max(last.closed, getattr(end, "round", 0)))
     if isinstance(end, ev.Finish):
         status = end.status(applied >= planned)
-        run.status, run.error = STATUSES.get(status, status), end.failure or ""
+        run.status = STATUSES.get(status, status)
+        run.error = end.failure or ""
         if status == "incomplete":
             run.error = f"Only {applied:,} of the {planned:,} planned rounds were applied."
         elif end.failing_sites:
@@ -66,7 +68,8 @@ def describe(log: SampledLog, algorithm: str, now_s: float) -> Snapshot:
     if algorithm.startswith("fedbuff"):
         run.verdict = "Asynchronous rounds do not wait for stragglers."
     elif (findings := diagnose_clients(closed)) is not None:
-        run.findings, run.verdict = findings, "" if findings else "No straggler delays the recent rounds."
+        run.findings = findings
+        run.verdict = "" if findings else "No straggler delays the recent rounds."
     last_attempts = list({e.round: e for e in rounds}.values())
     epsilons = [key for key in ev.EPSILONS if key in privacy]
     run.charts = list(_charts(_thinned(last_attempts), _thinned(log.rare(ev.Evaluation)), epsilons))
@@ -103,7 +106,8 @@ def _timeline(log: SampledLog) -> list[Mark]:
     kinds += [ev.Revoked, ev.Resume, ev.Finish]
     events = [e for kind in kinds for e in log.rare(kind)]
     events += [*log.rare(ev.Round)[-BINS:], *[e for e in log.rare(ev.Evaluation) if e.is_best][-1:]]
-    marks, at = [], 0
+    marks = []
+    at = 0
     for event in sorted(events, key=lambda e: (e.t, isinstance(e, ev.Finish))):
         at = max(at, getattr(event, "round", 0))  # A pause has the number of the round before its failed attempts.
         marks.append(Mark(at, *_mark(event, log)))

@@ -40,7 +40,8 @@ def memory_state(process: str, last: ev.Memory) -> MemoryState:
 
 def memory_charts(history: Mapping[str, list[ev.Memory]], axes: Axes, until_s: float) -> Iterator[Chart]:
     """Yield the curves of the largest processes. Samples from before the first step are left out."""
-    resident, on_devices = {}, {}
+    resident = {}
+    on_devices = {}
     for name, samples in history.items():
         timed = [(min(seconds, until_s), e) for e in samples if (seconds := axes.seconds(e.t)) > 0]
         resident[name] = averaged([(at, e.resident_bytes / 1e9) for at, e in timed])

@@ -63,9 +63,11 @@ def learning_rate_chart(steps: Mapping[int, list[ev.Step]], axes: Axes) -> Chart
                 seconds, step = axes.of_worker(rank, e.t, e.step + 1)
                 samples[e.optimizer_index, False].append((seconds, step, e.lr))
                 samples[e.optimizer_index, True].append((seconds, step, e.lr if e.min_lr is None else e.min_lr))
-    chart, indices = Chart("Learning rate", {}, {}, "learning_rate"), sorted({index for index, _ in samples})
+    chart = Chart("Learning rate", {}, {}, "learning_rate")
+    indices = sorted({index for index, _ in samples})
     for index in indices:
-        highest, lowest = samples[index, False], samples[index, True]
+        highest = samples[index, False]
+        lowest = samples[index, True]
         curves = {"learning rate": highest} if highest == lowest else {"highest group": highest, "lowest group": lowest}
         for name, curve in curves.items():
             _add_curve(chart, f"optimizer {index}, {name}" if indices[1:] else name, curve)
@@ -76,4 +78,5 @@ def learning_rate_chart(steps: Mapping[int, list[ev.Step]], axes: Axes) -> Chart
 
 def _add_curve(chart: Chart, name: str, samples: list[Sample]) -> None:
     seconds, steps, values = np.array(samples, float).T
-    chart.series[name], chart.by_step[name] = binned(seconds, values), binned(steps, values)
+    chart.series[name] = binned(seconds, values)
+    chart.by_step[name] = binned(steps, values)

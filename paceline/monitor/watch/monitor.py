@@ -29,7 +29,8 @@ class Monitor:
         self._folder = folder
         self._logs = {name: SampledLog(folder / "events" / f"{name}.jsonl") for name in ("launcher", "server-0")}
         self._lock = threading.RLock()
-        self._latest, self._due_s = Snapshot(), 0.0
+        self._latest = Snapshot()
+        self._due_s = 0.0
 
     def latest(self) -> Snapshot:
         """Return a recent snapshot. All viewers share it, so the cost does not grow with their number."""

@@ -33,7 +33,8 @@ class Series:
     """Evenly spaced lines of one shape, and the newest one."""
 
     def __init__(self) -> None:
-        self.count, self.stride = 0, 1
+        self.count = 0
+        self.stride = 1
         self.kept: list[bytes] = []
         self.newest = b""
 
@@ -63,7 +64,8 @@ class SampledLog:
         """The number of values in one line of each series together."""
         self._decoded: dict[bytes, list[ev.TypedEvent]] = {}
         self._serial: list[ev.TypedEvent] | None = None
-        self._newest, self._scanner = LogFollower(self._path), LogFollower(self._path)
+        self._newest = LogFollower(self._path)
+        self._scanner = LogFollower(self._path)
         self._stride = BLOCK_BYTES
 
     @property
@@ -76,7 +78,8 @@ class SampledLog:
 
     def history[E: ev.TypedEvent](self, kind: type[E]) -> list[E]:
         """Return the events of one type in order: all of them in a short log, and a sample in a long one."""
-        blocks, scanned = [*self._blocks.values(), self.tail], list[E]()
+        blocks = [*self._blocks.values(), self.tail]
+        scanned = list[E]()
         if kind in (ev.Log, ev.Memory):
             scanned = [event for event in self._serial_events() if isinstance(event, kind)]
             if not self.is_scanning:
@@ -125,7 +128,8 @@ class SampledLog:
         return list(ev.decode(self._path, lines))
 
     def _sample(self, size: int, blocks: int) -> None:
-        start, data = size, b""
+        start = size
+        data = b""
         while not data:
             if start == 0:
                 return
@@ -162,8 +166,10 @@ class SampledLog:
             if not series.count % series.stride:
                 series.kept.append(line)
                 if len(series.kept) > limit:
-                    series.kept, series.stride = series.kept[::2], 2 * series.stride
-            series.count, series.newest = series.count + 1, line
+                    series.kept = series.kept[::2]
+                    series.stride = 2 * series.stride
+            series.count += 1
+            series.newest = line
 
 
 def _line_at(data: bytes, at: int) -> bytes:

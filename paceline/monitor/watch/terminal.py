@@ -91,6 +91,7 @@ def _sparkline(chart: Chart) -> str:
         return number(chart.last)
     width = 1 + len(ys) // 34
     halves = [mean(ys[i : i + width]) / 2 for i in range(0, len(ys), width)]  # Their differences cannot overflow.
-    low, high = min(halves if chart.kind == "metric" else [0, *halves]), max(halves)
+    low = min(halves if chart.kind == "metric" else [0, *halves])
+    high = max(halves)
     bars = "".join(BARS[round((value - low) / (high - low or 1) * 7)] for value in halves)
     return f"{number(ys[0])} {bars} {number(ys[-1] if chart.last is None else chart.last)}"

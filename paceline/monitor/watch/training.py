@@ -29,8 +29,10 @@ HELD_UP = ("starting", "paused", "restarting")
 
 def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     """`logs` is keyed by process name, and includes the launcher and server 0."""
-    launcher, coordinator = logs["launcher"], logs["server-0"]
-    workers, servers = numbered(logs, "worker"), numbered(logs, "server")
+    launcher = logs["launcher"]
+    coordinator = logs["server-0"]
+    workers = numbered(logs, "worker")
+    servers = numbered(logs, "server")
     job = launcher.last(ev.Job) or ev.Job(0.0)
     if job.via == "auto":
         job = msgspec.structs.replace(job, via=chosen.via if (chosen := coordinator.last(ev.Backend)) else "servers")
@@ -44,14 +46,16 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     run.is_pooled = is_pooled_run(job.machines, len(workers))
     newest_s = max((log.tail[-1].t for log in logs.values() if log.tail), default=now_s)
     if isinstance(end := launcher.last(ev.Job, ev.Resume, ev.End), ev.End):
-        run.status, run.error = "finished" if end.status == "ok" else end.status, end.error or ""
+        run.status = "finished" if end.status == "ok" else end.status
+        run.error = end.error or ""
         if end.status == "ok" and coordinator.current(ev.EndedEarly):
             run.status = "interrupted"
     elif now_s - newest_s > max(WINDOW_S, 3 * (job.lease_s or 0)):
         run.status = "silent"
     elif coordinator.last(ev.Status) or launcher.last(ev.Status):
         status = logged_status(*(logs[name].last(*kinds) for name, kinds in RELEVANT.items()))
-        run.state, run.detail = status.state, status.detail
+        run.state = status.state
+        run.detail = status.detail
 
     run.workers = [
         _worker(rank, log, recent[rank] or steps[rank][-1:], logged[rank], _status(rank, log, coordinator, run))
@@ -72,7 +76,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     if run.state in HELD_UP:
         run.verdict = "There is no diagnosis while the run is not training."
     elif (findings := diagnose(active, run.servers, job, [p for p in run.pipelines if p.worker in active])) is not None:
-        run.findings, run.verdict = findings, "" if findings else "No bottleneck was found in the recent steps."
+        run.findings = findings
+        run.verdict = "" if findings else "No bottleneck was found in the recent steps."
 
     run.timeline = sorted([*_timeline(run, logs, axes), *_pauses(coordinator, job, axes)], key=lambda mark: mark.at)
     for mark in run.timeline:
@@ -100,7 +105,8 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
     if traffic := coordinator.last(ev.MachineTraffic):
         run.figures["machine_bytes"] = traffic.nbytes
     stayed = [rank for rank in active if _departure(rank, coordinator) in ("", "finished")] or list(active)
-    run.charts, rates = list(metrics.logged_charts(logged, stayed, axes)), metrics.learning_rate_chart(steps, axes)
+    run.charts = list(metrics.logged_charts(logged, stayed, axes))
+    rates = metrics.learning_rate_chart(steps, axes)
     if rates.last is not None:
         run.figures["learning_rate"] = rates.last
     run.charts.insert(sum("loss" in chart.metric.lower() for chart in run.charts[:2]), rates)
@@ -133,7 +139,8 @@ def _settings(job: ev.Job, workers: Mapping[int, SampledLog]) -> str:
 
 
 def _loop_clock(log: SampledLog, steps: list[ev.Step]) -> LoopClock:
-    clock, began = LoopClock(), log.last(ev.Start, ev.Resume)
+    clock = LoopClock()
+    began = log.last(ev.Start, ev.Resume)
     ends = log.rare(ev.Progress) + [event for event in log.tail if isinstance(event, ev.Progress)]
     for event in sorted([*steps, *ends, *([began] if began else [])], key=lambda event: event.t):
         clock.add(event)
@@ -186,11 +193,13 @@ def _worker(rank: int, log: SampledLog, steps: list[ev.Step], logged: list[ev.Lo
     if steps:
         steps = steps[1:] or steps  # A process's first step includes warm-up.
         means_s = {kind: fmean([getattr(e, key) for e in steps]) for kind, key in ev.ACTIVITIES.items()}
-        state.steps, state.step_s = steps[-1].step + 1, sum(means_s.values())
+        state.steps = steps[-1].step + 1
+        state.step_s = sum(means_s.values())
         state.shares = {kind: time_s / (state.step_s or 1) for kind, time_s in means_s.items()}
         state.staleness = fmean([e.staleness for e in steps])
         totals = log.last(ev.Step, ev.End) or steps[-1]
-        state.bytes_in, state.bytes_out = totals.bytes_in, totals.bytes_out
+        state.bytes_in = totals.bytes_in
+        state.bytes_out = totals.bytes_out
     return state
 
 
@@ -215,9 +224,12 @@ def _load(log: SampledLog, axes: Axes, seconds: float) -> Points:
 
 def _applied(samples: list[ev.Update], axes: Axes) -> tuple[int, Throughput, Points]:
     """Return the number of updates, their throughput and its curve. Versions reveal the updates between samples."""
-    versions, applied, curve = dict[int, int](), Throughput(), [(0.0, 0.0)]
+    versions = dict[int, int]()
+    applied = Throughput()
+    curve = [(0.0, 0.0)]
     for e in samples:
-        count, versions[e.optimizer_index] = max(1, e.version - versions.get(e.optimizer_index, e.version)), e.version
+        count = max(1, e.version - versions.get(e.optimizer_index, e.version))
+        versions[e.optimizer_index] = e.version
         applied.add(axes.seconds(e.t), e.optimizer_index, count * sum(e.examples))
         curve.append((applied.seconds, applied.examples))
     return sum(versions.values()), applied, curve
@@ -225,9 +237,12 @@ def _applied(samples: list[ev.Update], axes: Axes) -> tuple[int, Throughput, Poi
 
 def _worker_charts(run: Snapshot, steps: Mapping[int, list[ev.Step]], axes: Axes) -> list[Chart]:
     slowest = sorted(run.workers, key=lambda w: -w.step_s * w.shares["computing"])[:MAX_CURVES]
-    compute, staleness, traffic = {}, {}, {}
+    compute = {}
+    staleness = {}
+    traffic = {}
     for rank in sorted(w.worker for w in slowest):
-        name, timed = f"worker {rank}", [(axes.seconds(e.t), e) for e in steps[rank][1:]]
+        name = f"worker {rank}"
+        timed = [(axes.seconds(e.t), e) for e in steps[rank][1:]]
         compute[name] = averaged([(at, 1000 * e.compute_s) for at, e in timed])
         staleness[name] = averaged([(at, e.staleness) for at, e in timed])
         traffic[name] = slopes([(at, (e.bytes_in + e.bytes_out) / 1e6) for at, e in timed if e.bytes_out or e.bytes_in])
@@ -243,7 +258,8 @@ def _pauses(coordinator: SampledLog, job: ev.Job, axes: Axes) -> Iterator[Mark]:
 
 
 def _timeline(run: Snapshot, logs: Mapping[str, SampledLog], axes: Axes) -> Iterator[Mark]:
-    rare, clock = logs["server-0"].rare, axes.seconds
+    rare = logs["server-0"].rare
+    clock = axes.seconds
     failed = {e.cut for e in rare(ev.CutFailed)}
     yield from (Mark(clock(e.t), "checkpoint", f"Checkpoint {e.cut}") for e in rare(ev.Cut) if e.cut not in failed)
     yield from (Mark(clock(e.t), "failure", e.text) for e in rare(ev.CutFailed))

@@ -110,7 +110,8 @@ def prometheus_metrics(run: Snapshot) -> str:
     families: dict[str, list[str]] = {}
     for suffix, meaning, labels, value in _samples(run):
         if value is not None:
-            name, text = f"paceline_{suffix}", repr(float(value))
+            name = f"paceline_{suffix}"
+            text = repr(float(value))
             pairs = ",".join(f'{k}="{str(v).translate(ESCAPES)}"' for k, v in {"run": run.name, **labels}.items())
             lines = families.setdefault(name, [f"# HELP {name} {meaning}", f"# TYPE {name} gauge"])
             lines.append(f"{name}{{{pairs}}} {NOT_FINITE.get(text, text)}")

@@ -49,7 +49,8 @@ def zero(
     kinds = ("weights", "gradients", "master", "optimizer")
     first = {"weights": 3, "gradients": 2, "master": 1, "optimizer": 1}
     for kind in kinds:
-        size, of_all = getattr(found, kind), getattr(whole, kind)
+        size = getattr(found, kind)
+        of_all = getattr(whole, kind)
         split = stage >= first[kind]
         yield Line(kind, "M / N" if split else "M", f"{of_all} / {devices}" if split else f"{of_all}", size)
     yield Line("total", "sum", " + ".join(str(getattr(found, kind)) for kind in kinds), found.total)
@@ -83,7 +84,8 @@ def transformer_activations(
         scores = " + 5 a s/h" if recompute == "none" else ""
         number = f" + 5 × {heads} × {sequence} / {hidden}" if recompute == "none" else ""
         outer, outer_in = ("10/t", f"10/{tensor}") if sequence_parallel == "yes" else ("10", "10")
-        formula, put_in = f"s b h ({outer} + (24{scores})/t)", f"{sbh} × ({outer_in} + (24{number}) / {tensor})"
+        formula = f"s b h ({outer} + (24{scores})/t)"
+        put_in = f"{sbh} × ({outer_in} + (24{number}) / {tensor})"
         yield Line("layer", formula, put_in, each)
     stage = activations.first_stage(each, layers, stages, chunks)
     if chunks > 1:

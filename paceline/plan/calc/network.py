@@ -41,7 +41,8 @@ def push_pull(
     volume = transfer.push_pull_volume(workers, parameters, bytes_gradient, bytes_parameter)
     put_in = f"{workers} × {parameters} × ({bytes_gradient} + {bytes_parameter})"
     yield Line("volume", "K P (g + p)", put_in, volume)
-    g, p = Bytes(parameters * bytes_gradient), Bytes(parameters * bytes_parameter)
+    g = Bytes(parameters * bytes_gradient)
+    p = Bytes(parameters * bytes_parameter)
     value = transfer.push_pull(workers, servers, g, p, link, latency, placement)
     if placement == "colocated":
         put_in = f"2 × {latency} + 8 × ({g} + {p}) × ({workers} − 1) / {servers} / {link}"
@@ -232,7 +233,8 @@ def _gossip(
 )
 def codec(elements: Count, codec: Codec, coding: Seconds | None = None, block: Count | None = None) -> Iterator[Line]:
     """Size of a quantized float32 gradient, and the break-even bandwidth."""
-    whole, coded = codecs.dense(elements, "none"), codecs.dense(elements, codec, block)
+    whole = codecs.dense(elements, "none")
+    coded = codecs.dense(elements, codec, block)
     if block is None or codec not in codecs.BLOCKS:
         block = Count(codecs.BLOCKS.get(codec, 0))
     put_in = f"{elements} × {codecs.BITS[codec]:g} / 8" + (f" + 4 × ⌈{elements} / {block}⌉" if block else "")
@@ -243,7 +245,8 @@ def codec(elements: Count, codec: Codec, coding: Seconds | None = None, block: C
 @entry(source="Lin et al. 2018, arXiv 1712.01887", leaves_out="the effect on convergence")
 def top_k(elements: Count, share: Share, coding: Seconds | None = None) -> Iterator[Line]:
     """Size of a top-k float32 gradient with 16-bit block indices, and the break-even bandwidth."""
-    whole, coded = codecs.dense(elements, "none"), codecs.top_k(elements, share)
+    whole = codecs.dense(elements, "none")
+    coded = codecs.top_k(elements, share)
     yield Line("coded", "⌈n q⌉ (32 + 16) / 8", f"⌈{elements} × {share}⌉ × 6", coded)
     yield from _saved(whole, coded, coding)
 
@@ -251,7 +254,8 @@ def top_k(elements: Count, share: Share, coding: Seconds | None = None) -> Itera
 @entry(source="Vogels et al. 2019, arXiv 1905.13727", leaves_out="the effect on convergence")
 def low_rank(rows: Count, columns: Count, rank: Count, coding: Seconds | None = None) -> Iterator[Line]:
     """Size of a low-rank (PowerSGD) float32 gradient, and the break-even bandwidth."""
-    whole, coded = codecs.dense(Count(rows * columns), "none"), codecs.low_rank(rows, columns, rank)
+    whole = codecs.dense(Count(rows * columns), "none")
+    coded = codecs.low_rank(rows, columns, rank)
     yield Line("coded", "4 r (n + m)", f"4 × {rank} × ({rows} + {columns})", coded)
     yield from _saved(whole, coded, coding)
 

@@ -14,7 +14,8 @@ from paceline.plan.calc.registry import Line, entry
 )
 def pipeline(stages: Count, micro_batches: Count, stage_time: Seconds) -> Iterator[Line]:
     """How long micro-batches take through a pipeline of equal stages, and how busy the stages are."""
-    s, m = stages, micro_batches
+    s = stages
+    m = micro_batches
     yield Line("time", "(m + s − 1) t", f"({m} + {s} − 1) × {stage_time}", costs.time_s(s, m, stage_time))
     yield Line("speedup", "m s / (m + s − 1)", f"{m} × {s} / ({m} + {s} − 1)", costs.speedup(s, m))
     yield Line("utilisation", "m / (m + s − 1)", f"{m} / ({m} + {s} − 1)", costs.utilisation(s, m))
@@ -24,7 +25,8 @@ def pipeline(stages: Count, micro_batches: Count, stage_time: Seconds) -> Iterat
 def uneven_pipeline(micro_batches: Count, stage_times: tuple[Seconds, ...]) -> Iterator[Line]:
     """Time of a pipeline with uneven stages, and the gain from balancing them."""
     value = costs.uneven_time(micro_batches, stage_times)
-    every, worst = Seconds(sum(stage_times)), max(stage_times)
+    every = Seconds(sum(stage_times))
+    worst = max(stage_times)
     yield Line("time", "Σ t + (m − 1) max t", f"{every} + ({micro_batches} − 1) × {worst}", value)
     even = Seconds(every / len(stage_times))
     balanced = costs.time_s(Count(len(stage_times)), micro_batches, even)
@@ -49,7 +51,8 @@ def pipeline_bubble(
 ) -> Iterator[Line]:
     """Bubble of a pipeline schedule: idle time relative to compute time."""
     value = costs.bubble(stages, micro_batches, schedule, chunks, forward, backward)
-    p, m = stages, micro_batches
+    p = stages
+    m = micro_batches
     if schedule == "interleaved":
         yield Line("bubble", "(p − 1)/(v m)", f"({p} − 1) / ({chunks} × {m})", value)
     elif schedule == "zero-bubble":

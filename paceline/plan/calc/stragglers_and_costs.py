@@ -45,7 +45,8 @@ def waiting(
 @entry(source="counting", leaves_out="communication; the effect of stale or dropped gradients on convergence")
 def one_slow_worker(workers: Count, slow: Ratio) -> Iterator[Line]:
     """Relative throughput of each policy with one persistent straggler."""
-    n, f = workers, f"{float(slow):g}"
+    n = workers
+    f = f"{float(slow):g}"
     yield Line("bsp", "1/f", f"1 / {f}", stragglers.with_one_slow(slow, n, "bsp"))
     yield Line("quorum", "(n − 1)/n", f"({n} − 1) / {n}", stragglers.with_one_slow(slow, n, "quorum"))
     yield Line("asp", "(n − 1 + 1/f)/n", f"({n} − 1 + 1 / {f}) / {n}", stragglers.with_one_slow(slow, n, "asp"))

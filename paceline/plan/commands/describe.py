@@ -76,7 +76,8 @@ def hardware(
     table = plain_table("device", "memory", "bandwidth", "bfloat16 peak", "achieved", "power", left=["device"])
     for each, profile in found.items():
         for device in profile.devices:
-            peak, reached = device.peak_flops.get("bfloat16"), device.matmul_flops.get("bfloat16")
+            peak = device.peak_flops.get("bfloat16")
+            reached = device.matmul_flops.get("bfloat16")
             numbers = (
                 Bytes(device.memory_bytes),
                 BytesPerSecond(device.memory_bytes_per_s or 0),
@@ -143,7 +144,8 @@ def _show(found: Description, totals: dict[str, Any], batch: int, states: str, d
     step = f"{totals['step_flops']} forward and backward{mask}, {totals['activation_bytes']} of activations"
     console.print(f"a step of {batch}: {step}")
     if device is not None:
-        needed, there = totals["needed_bytes"], totals["memory_bytes"]
+        needed = totals["needed_bytes"]
+        there = totals["memory_bytes"]
         fits = "fits" if needed <= there else "does not fit"
         console.print(
             f"on one {device.name}: matmuls take {totals['products_s']} at {totals['products_flops_per_s']}; "

@@ -107,7 +107,8 @@ def plan(
         counts = parse_kinds(on)
     in_groups = parse(groups) if groups else None
     clusters = [cluster(name, count, network, per_host, cards, jitter, in_groups) for name, count in counts.items()]
-    found, place = describe(model, sequence), clusters[0]
+    found = describe(model, sequence)
+    place = clusters[0]
     if price is not None:
         place = replace(place, device=replace(place.device, price_per_hour=price))
     if server_price is not None:

@@ -61,7 +61,8 @@ def presets(
         print(json.dumps(rows, indent=2))
         return 0
     table = Table("preset", "settings", "paper", *(["sent per step"] if tensors else []), "what it does")
-    table.box, table.pad_edge = None, False
+    table.box = None
+    table.pad_edge = False
     for row in rows:
         cells = [str(Bytes(row["sent_bytes"]))] if tensors else []
         table.add_row(row["preset"], row["settings"], row["paper"], *cells, row["does"])

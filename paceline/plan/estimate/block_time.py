@@ -36,8 +36,10 @@ class BlockTime:
 
 def layer(task: Task, shape: Transformer, plan: Strategy) -> BlockTime:
     """Estimate one transformer layer."""
-    t, cluster = plan.tensor, task.cluster
-    tokens, h = plan.micro_batch * shape.sequence / plan.context, shape.hidden
+    t = plan.tensor
+    cluster = task.cluster
+    tokens = plan.micro_batch * shape.sequence / plan.context
+    h = shape.hidden
     linear = sum(_matmul_s(task, tokens, *matrix) for matrix in shape.projections(t))
     linear += _mlp_s(task, shape, plan, tokens)
     attention_s, attention_back_s = _attention_s(task, shape, plan)
@@ -70,9 +72,11 @@ def _matmul_s(task: Task, m: float, k: float, n: float, count: float = 1.0) -> f
 
 
 def _mlp_s(task: Task, shape: Transformer, plan: Strategy, tokens: float) -> float:
-    into, h = (2 if shape.gated else 1), shape.hidden
+    into = 2 if shape.gated else 1
+    h = shape.hidden
     local = shape.experts / plan.expert
-    rows, inner = expert_load(task, plan) * tokens * shape.experts_per_token / local, shape.inner / plan.tensor
+    rows = expert_load(task, plan) * tokens * shape.experts_per_token / local
+    inner = shape.inner / plan.tensor
     seconds = into * _matmul_s(task, rows, h, inner, local) + _matmul_s(task, rows, inner, h, local)
     if shape.shared_ffn:
         inner = shape.shared_ffn / plan.tensor
@@ -82,14 +86,16 @@ def _mlp_s(task: Task, shape: Transformer, plan: Strategy, tokens: float) -> flo
 
 def _attention_s(task: Task, shape: Transformer, plan: Strategy) -> tuple[float, float]:
     """Return forward and backward time. Fused attention skips masked scores; plain attention materializes all."""
-    b, s = plan.micro_batch, shape.sequence
+    b = plan.micro_batch
+    s = shape.sequence
     own = s / plan.context
     if task.practice.attention != "plain":
         work = b * own * s * (shape.queries + shape.outputs) / plan.tensor * (shape.seen if shape.causal else 2)
         seconds = work / task.cluster.attention_flops_per_s(task.practice.attention, task.dtype)
         return seconds, FLASH_BACKWARD * seconds
     count = b * shape.heads / plan.tensor
-    key, value = shape.queries / shape.heads, shape.outputs / shape.heads
+    key = shape.queries / shape.heads
+    value = shape.outputs / shape.heads
     products = _matmul_s(task, own, key, s, count) + _matmul_s(task, own, s, value, count)
     scores = count * own * s
     moved = task.cluster.moved_s(2 * task.width * scores) + task.cluster.moved_s((2 * task.width + 1) * scores)
@@ -101,7 +107,8 @@ def _exchange_s(
 ) -> tuple[float, float]:
     """Return exposed forward and backward communication. Tensor-parallel collectives may overlap with matmuls, ring
     attention overlaps with attention, and expert all-to-alls are fully exposed."""
-    cluster, t = task.cluster, plan.tensor
+    cluster = task.cluster
+    t = plan.tensor
     payload = task.width * tokens * shape.hidden
     forward_comm_s = 2 * tensor_s(task, plan, payload)
     if task.practice.tensor_overlap:
@@ -112,7 +119,8 @@ def _exchange_s(
         experts_s = 2 * communication_time.all_to_all_s(
             cluster, sent, communication_time.strided(cluster, plan.expert, t)
         )
-        forward_comm_s, backward_comm_s = forward_comm_s + experts_s, backward_comm_s + experts_s
+        forward_comm_s += experts_s
+        backward_comm_s += experts_s
     if plan.context > 1:
         keys = task.width * plan.micro_batch * shape.sequence * shape.keys_and_values(t)
         ring_s = communication_time.ring_pass_s(cluster, keys, communication_time.strided(cluster, plan.context, t))
@@ -143,7 +151,8 @@ def _layer_parameters(shape: Transformer, plan: Strategy) -> float:
 def head(task: Task, shape: Transformer, plan: Strategy) -> BlockTime:
     """Estimate the logits matmul and the 32-bit loss. A sharded vocabulary adds one activation collective and three
     per-token all-reduces: max logit, target logit, sum of exponentials (Shoeybi et al. 2019, arXiv 1909.08053)."""
-    tokens, v = plan.micro_batch * shape.sequence / plan.context, shape.vocabulary / plan.tensor
+    tokens = plan.micro_batch * shape.sequence / plan.context
+    v = shape.vocabulary / plan.tensor
     product_s = _matmul_s(task, tokens, shape.hidden, v)
     loss_s = task.cluster.moved_s((task.width + 8) * tokens * v)
     once_s = tensor_s(task, plan, task.width * tokens * shape.hidden)
@@ -164,7 +173,8 @@ def embedding(task: Task, shape: Transformer, plan: Strategy) -> BlockTime:
 
 def generic_layers(task: Task, plan: Strategy, layers: Sequence[Layer]) -> BlockTime:
     """Estimate layers of a non-transformer model from their FLOPs and activation traffic."""
-    cluster, flops = task.cluster, sum(layer.flops * layer.repeated for layer in layers)
+    cluster = task.cluster
+    flops = sum(layer.flops * layer.repeated for layer in layers)
     work_s = flops * plan.micro_batch / cluster.flops_per_s(task.dtype)
     moved_s = cluster.moved_s(2 * task.kept_bytes(layers) * plan.micro_batch) + LAUNCH_S * sum(
         x.repeated for x in layers

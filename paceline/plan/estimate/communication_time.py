@@ -73,7 +73,8 @@ def gather_s(cluster: Cluster, nbytes: float, ranks: Ranks, flat: bool = False) 
 def _ring_across_s(cluster: Cluster, nbytes: float, ranks: Ranks, flat: bool) -> float:
     """Time an inter-host ring: n − 1 steps of S/n, with one ring per card unless `flat`. A step is bound by the busiest
     link or by the mean hop time (Patarasuk and Yuan 2009; the cycle mean of Baccelli et al. 1992)."""
-    steps, message = ranks.count - 1, nbytes / ranks.count
+    steps = ranks.count - 1
+    message = nbytes / ranks.count
     cards = cluster.cards_a_device * ranks.near
     outer_s = cards_s(cluster, message, min(1.0, cards) if flat else cards)
     hops = min(steps, steps // ranks.near + 1)
@@ -109,7 +110,9 @@ def all_to_all_s(cluster: Cluster, nbytes: float, ranks: Ranks) -> float:
     n = ranks.count
     if n <= 1:
         return 0.0
-    message, inside, together = nbytes / n, min(ranks.near, n), min(ranks.group, n)
+    message = nbytes / n
+    inside = min(ranks.near, n)
+    together = min(ranks.group, n)
     busy_s = (inside - 1) * cluster.inner.busy_s(message)
     latency_s = (inside - 1) * cluster.inner.latency_s + (n - inside) * cluster.outer.latency_s
     if n > inside:

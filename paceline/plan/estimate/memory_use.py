@@ -56,7 +56,8 @@ def stage_memory(task: Task, plan: Strategy, stage: Stage, pace: Pace = SYNCHRON
     gradient, master, state = (width * on_device.trained for width in others)
     if pace.compresses_sum(plan.shard):
         gradient += FEEDBACK_BYTES * on_device.trained
-    whole, part = on_device.total, on_device.sharded(plan)
+    whole = on_device.total
+    part = on_device.sharded(plan)
     kept, logits, buffers = _activations(task, plan, stage)
     if plan.shard == 3:  # one layer's weights and gradients, and the next one's weights; at most all weights
         if plan.is_sharded_pipeline and task.model.shape:
@@ -88,7 +89,8 @@ def _largest_share(model: Description, plan: Strategy) -> float:
 def _activations(task: Task, plan: Strategy, stage: Stage) -> tuple[float, float, float]:
     """Return the bytes of saved activations, logits and temporaries. With mixed device types a micro-batch may exceed
     an even share of the batch, so at least one is counted."""
-    shape, flight = task.model.shape, in_flight(plan, max(1, plan.micro_batches(task.batch)), stage)
+    shape = task.model.shape
+    flight = in_flight(plan, max(1, plan.micro_batches(task.batch)), stage)
     if shape is None:
         layers = task.model.part(stage.start, stage.end)
         kept = task.kept_bytes(layers) * plan.micro_batch
@@ -101,7 +103,8 @@ def _activations(task: Task, plan: Strategy, stage: Stage) -> tuple[float, float
         entries = plan.micro_batch * shape.sequence / plan.context * shape.vocabulary / plan.tensor
         logits = task.width * entries
         if not task.practice.fused_loss:  # a 32-bit copy and its gradient
-            logits, buffers = logits + 4 * entries, 4 * entries
+            logits = logits + 4 * entries
+            buffers = 4 * entries
     if plan.recompute != "none":
         buffers += layer_bytes(task, shape, plan, "none")
     return kept, logits, buffers
@@ -113,15 +116,19 @@ def in_flight(plan: Strategy, m: int, stage: Stage) -> float:
     Zero-bubble holds p on every stage because it defers weight gradients. See section 2.2 of both Narayanan et al. 2021
     (arXiv 2104.04473) and Qi et al. 2024 (arXiv 2401.10241).
     """
-    p, v, r = plan.pipeline, plan.chunks, stage.number
+    p = plan.pipeline
+    v = plan.chunks
+    r = stage.number
     by_schedule = {"gpipe": m, "1f1b": p - r, "zero-bubble": p, "interleaved": p + (p - 1 - 2 * r) / v}
     return float(min(m, by_schedule[plan.schedule]))
 
 
 def layer_bytes(task: Task, shape: Transformer, plan: Strategy, recompute: str) -> float:
     """Return one layer's saved activations per micro-batch and device."""
-    t, wide = plan.tensor, task.width / 2
-    tokens, divided = plan.micro_batch * shape.sequence / plan.context, t if plan.sequence_parallel else 1
+    t = plan.tensor
+    wide = task.width / 2
+    tokens = plan.micro_batch * shape.sequence / plan.context
+    divided = t if plan.sequence_parallel else 1
     if recompute == "full":
         return 2.0 * tokens * shape.hidden / divided * wide
     kept = sum(part.along / divided + part.inside + expert_load(task, plan) * part.routed for part in shape.kept(t))

@@ -57,10 +57,12 @@ def split_chain(
     >>> split_chain(5, [lambda start, end: sum(seconds[start:end])] * 3)
     (3, 1, 1)
     """
-    best, begins = [0.0] + [math.inf] * layers, list[list[int]]()
+    best = [0.0] + [math.inf] * layers
+    begins = list[list[int]]()
     for stage, span in enumerate(stages):
         left = len(stages) - stage - 1
-        now, begin = [math.inf] * (layers + 1), [0] * (layers + 1)
+        now = [math.inf] * (layers + 1)
+        begin = [0] * (layers + 1)
         for end in range(stage + 1, layers - left + 1) if left else (layers,):
             for start in range(end - 1, stage - 1, -1):
                 seconds = span(start, end)
@@ -70,7 +72,8 @@ def split_chain(
                 if slowest < now[end]:
                     if not fits(stage, start, end):
                         break
-                    now[end], begin[end] = slowest, start
+                    now[end] = slowest
+                    begin[end] = start
         best = now
         begins.append(begin)
     if best[layers] == math.inf:

@@ -55,7 +55,8 @@ def extreme_stages(count: int, layers: int, own: tuple[int, ...] = (), dense: in
         return stage.layers, stage.end - max(stage.start, min(dense, stage.end))
 
     first, *others = make_stages(count, layers, own)
-    found, most = [first], sizes(first)
+    found = [first]
+    most = sizes(first)
     for stage in others:
         if stage.last or any(map(operator.gt, sizes(stage), most)):
             found.append(stage)
@@ -97,7 +98,8 @@ def local_params(model: Description, plan: Strategy, stage: Stage) -> LocalParam
         part = model.part(stage.start, stage.end) if plan.pipeline > 1 else model.chain
         parameters = float(sum(layer.parameters for layer in part))
         return LocalParams(parameters, trained=1 - sum(layer.frozen for layer in part) / max(1.0, parameters))
-    t, kinds = plan.tensor, model.by_kind
+    t = plan.tensor
+    kinds = model.by_kind
     plain = max(0.0, min(shape.dense_layers, stage.end) - stage.start)
     all_, own = (sum(inputs * outputs for inputs, outputs in shape.projections(ways)) for ways in (1, t))
     dense = stage.layers * (own + (kinds["attention"].parameters - all_) / t)

@@ -83,13 +83,17 @@ class StepEstimator:
     """Estimates step times for one task, caching terms that strategies share."""
 
     def __init__(self, task: Task) -> None:
-        self.task, self.cluster, self.practice = task, task.cluster, task.practice
+        self.task = task
+        self.cluster = task.cluster
+        self.practice = task.practice
         self.cache: dict[tuple[object, ...], Any] = {}
 
     @cached_by("tensor", "context", "expert", "micro_batch", "sequence_parallel", "recompute")
     def blocks(self, plan: Strategy) -> tuple[BlockTime, BlockTime, BlockTime]:
         """Return the times of a layer, the embedding and the head. A non-transformer counts as one layer."""
-        task, shape, none = self.task, self.task.model.shape, BlockTime(0.0, 0.0)
+        task = self.task
+        shape = self.task.model.shape
+        none = BlockTime(0.0, 0.0)
         if shape is None:
             return block_time.generic_layers(task, plan, task.model.layers), none, none
         ends = (block_time.embedding(task, shape, plan), block_time.head(task, shape, plan))
@@ -137,7 +141,8 @@ class StepEstimator:
 
     def slowest(self, plan: Strategy) -> StageTime:
         block, first, last = self.blocks(plan)
-        p, shape = plan.pipeline, self.task.model.shape
+        p = plan.pipeline
+        shape = self.task.model.shape
         if p == 1:
             return StageTime(block, shape.layers if shape else 1, first.total_s + last.total_s)
         if plan.layers:
@@ -153,7 +158,8 @@ class StepEstimator:
 
     def stage(self, plan: Strategy, stage: Stage) -> StageTime:
         """Estimate one pipeline stage, including its sends."""
-        (block, first, last), model = self.blocks(plan), self.task.model
+        block, first, last = self.blocks(plan)
+        model = self.task.model
         if model.shape is not None:
             ends_s = stage.first * first.total_s + stage.last * last.total_s
             return StageTime(block, stage.layers, ends_s, self._hop_s(plan))
@@ -165,7 +171,8 @@ class StepEstimator:
     @cached_by("tensor", "pipeline", "context", "expert", "micro_batch", "sequence_parallel", "recompute", "layers")
     def unevenness_s(self, plan: Strategy) -> float:
         """Return an upper bound on the time per micro-batch that rebalancing the stages could save."""
-        (block, first, last), slowest = self.blocks(plan), self.slowest(plan)
+        block, first, last = self.blocks(plan)
+        slowest = self.slowest(plan)
         least_s = self._mean_s(plan) + (first.total_s + last.total_s) / plan.pipeline
         if shape := self.task.model.shape:
             least_s = max(least_s, (shape.layers // plan.pipeline + 1) * block.total_s) + slowest.hop_s
@@ -256,9 +263,13 @@ class StepEstimator:
     def _rings_s(self, plan: Strategy, pace: Pace, layers: float, held: LocalParams | None) -> tuple[float, float]:
         """Time the gradient reduce-scatter and the weight all-gather. Context and data ranks are placed next to tensor
         ranks, and expert replicas further apart. ZeRO-3 sends layer by layer; other stages send buckets."""
-        count, held = plan.data * plan.context, held or max_local_params(self.task.model, plan)
-        cluster, flat, t = self.cluster, self.practice.flat, plan.tensor
-        dense, copies = comm.strided(cluster, count, t), comm.strided(cluster, count // plan.expert, t * plan.expert)
+        count = plan.data * plan.context
+        held = held or max_local_params(self.task.model, plan)
+        cluster = self.cluster
+        flat = self.practice.flat
+        t = plan.tensor
+        dense = comm.strided(cluster, count, t)
+        copies = comm.strided(cluster, count // plan.expert, t * plan.expert)
 
         def gather_s(width: float) -> float:
             at_once = max(1.0, layers if plan.shard == 3 else held.total * width / comm.BUCKET_BYTES)
@@ -292,7 +303,8 @@ class StepEstimator:
 
     def _servers_s(self, plan: Strategy, pace: Pace, held: LocalParams | None) -> float:
         """Time a push to and a pull from dedicated servers."""
-        cluster, held = self.cluster, held or max_local_params(self.task.model, plan)
+        cluster = self.cluster
+        held = held or max_local_params(self.task.model, plan)
         away = cluster.group_devices if cluster.devices > cluster.group_devices else 0
         width = pace.coded_bytes(self._gradient_width) + self.task.width
         return comm.send_s(cluster, width * held.total * held.trained, away) / pace.every

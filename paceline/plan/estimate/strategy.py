@@ -80,7 +80,10 @@ def why_invalid(plan: Strategy, task: Task) -> str | None:
 
 def why_invalid_split(plan: Strategy, task: Task) -> str | None:
     """Like `why_invalid`, but without checking the device count or that the batch divides evenly."""
-    shape, t, c, e = task.model.shape, plan.tensor, plan.context, plan.expert
+    shape = task.model.shape
+    t = plan.tensor
+    c = plan.context
+    e = plan.expert
     if shape is None:
         if t * c * e > 1:
             return "only a transformer supports tensor, context or expert parallelism"
@@ -123,7 +126,9 @@ def _why_invalid_stages(plan: Strategy, layers: int) -> str | None:
 
 
 def _why_invalid_combination(plan: Strategy, task: Task) -> str | None:
-    t, p, batch = plan.tensor, plan.pipeline, task.batch
+    t = plan.tensor
+    p = plan.pipeline
+    batch = task.batch
     if t > task.cluster.per_host:
         return f"tensor {t} is more than the {task.cluster.per_host} devices of a host"
     if plan.recompute == "selective" and task.practice.attention != "plain":

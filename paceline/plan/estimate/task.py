@@ -135,5 +135,6 @@ class Task:
 
 
 def matmul_dtype(device: Device, precision: str) -> str:
-    dtype, known = DTYPES.get(precision, "bfloat16"), {*device.peak_flops, *device.matmul_flops}
+    dtype = DTYPES.get(precision, "bfloat16")
+    known = {*device.peak_flops, *device.matmul_flops}
     return "float16" if dtype == "bfloat16" and dtype not in known and "float16" in known else dtype

@@ -42,7 +42,8 @@ def balanced(estimators: Sequence[StepEstimator], plan: Strategy) -> Strategy | 
 
 def _span(estimator: StepEstimator, plan: Strategy) -> Span:
     """Build the stage-time function of a non-transformer model. A send is charged to the sending stage."""
-    task, model = estimator.task, estimator.task.model
+    task = estimator.task
+    model = estimator.task.model
     launch_s = block_time.generic_layers(task, plan, ()).total_s
     done_s = [
         0.0,

@@ -20,7 +20,9 @@ from paceline.supervisor.lifeline import exit_when_closed
 
 HEAD = struct.Struct("!cIQ")
 """Request header: operation, count, payload size."""
-PING, SINK, END = b"P", b"S", b"E"
+PING = b"P"
+SINK = b"S"
+END = b"E"
 """Echo `count` single bytes; receive `count` payloads and acknowledge them; finish."""
 
 TOKEN_BYTES = 32

@@ -26,7 +26,8 @@ BUDGET_S = 15.0
 QUICK_BUDGET_S = 0.5
 """Total measurement time, excluding process and PyTorch startup."""
 
-SERVING_S, RUN_S = 2.0, 2.0
+SERVING_S = 2.0
+RUN_S = 2.0
 """Extra time for a server's costs and for each real run, which --quick skips."""
 
 MIN_TOGETHER = 0.2
@@ -50,7 +51,8 @@ def measure(
     """
     left_out = ({"peer"} if not peer_address else set()) | ({"model"} if not script else set())
     shares = {key: share for key, share in SHARES.items() if key not in left_out}
-    total, behind = sum(shares.values()), 0
+    total = sum(shares.values())
+    behind = 0
 
     def next_s(key: str, what: str) -> float:
         nonlocal behind
@@ -58,7 +60,8 @@ def measure(
         behind += shares[key]
         return (QUICK_BUDGET_S if quick else BUDGET_S) * shares[key] / total
 
-    facts, stolen = _describe_host(), StealCounter()  # before measuring raises the load
+    facts = _describe_host()
+    stolen = StealCounter()  # before measuring raises the load
     workload = _build(script, report) if script else None
     found: list[Link] = []
     if peer_address:

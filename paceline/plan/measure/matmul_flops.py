@@ -28,7 +28,9 @@ def matmul(dtype: str, cores: int, budget_s: float, sizes: Sequence[int] = SIZES
     """Return the best FLOP/s over square matrices of `sizes`, skipping sizes too slow for the budget."""
     best: Sample | None = None
     each_s = budget_s / len(sizes)
-    began_s, last_s, last_size = time.perf_counter(), 0.0, 1
+    began_s = time.perf_counter()
+    last_s = 0.0
+    last_size = 1
     with threads(cores), torch.no_grad():
         for i, size in enumerate(sizes):
             if best is not None and last_s * (size / last_size) ** 3 > 2 * each_s:
@@ -38,7 +40,8 @@ def matmul(dtype: str, cores: int, budget_s: float, sizes: Sequence[int] = SIZES
             torch.mm(a, b, out=out)
             left_s = began_s + (i + 1) * each_s - time.perf_counter()
             taken = repeat(lambda a=a, b=b, out=out: timed(lambda: torch.mm(a, b, out=out)), left_s)  # type: ignore[misc]
-            last_s, last_size = taken.median, size
+            last_s = taken.median
+            last_size = size
             rate = taken.rate(2.0 * size**3)
             if best is None or rate.median > best.median:
                 best = rate

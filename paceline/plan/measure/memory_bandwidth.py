@@ -22,7 +22,8 @@ SHM = Path("/dev/shm")
 def copy(budget_s: float, nbytes: int = LARGE_BYTES) -> Sample:
     """Measure bytes copied per second. The buffers shrink if memory is short."""
     nbytes = max(1_000_000, min(nbytes, free_bytes() // 4))
-    source, target = np.ones(nbytes, np.uint8), np.zeros(nbytes, np.uint8)
+    source = np.ones(nbytes, np.uint8)
+    target = np.zeros(nbytes, np.uint8)
     np.copyto(target, source)
     return repeat(lambda: timed(lambda: np.copyto(target, source)), budget_s).rate(nbytes)
 

@@ -98,7 +98,9 @@ def measure(workload: Workload, cores: int, budget_s: float) -> Model:
     with threads(cores), _user_code(workload.name):
         alone = _repeat(lambda: step(False), budget_s / 2)
         whole = _repeat(lambda: step(True), budget_s / 2)
-    forward, backward, update = summarise(alone[0]), summarise(alone[1]), summarise(whole[2])
+    forward = summarise(alone[0])
+    backward = summarise(alone[1])
+    update = summarise(whole[2])
     return Model(
         name=workload.name,
         device="cpu" if where == "cpu" else "gpu",
@@ -188,7 +190,8 @@ def _user_code(name: str) -> Iterator[None]:
 
 
 def _line_in_script(error: Exception) -> str:
-    trace, found = error.__traceback__, ""
+    trace = error.__traceback__
+    found = ""
     while trace is not None:
         code = trace.tb_frame.f_code
         if trace.tb_frame.f_globals.get("__name__") == MODULE:

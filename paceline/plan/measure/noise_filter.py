@@ -14,7 +14,8 @@ def least_disturbed[T](action: Callable[[], T]) -> T:
     """Run `action` up to three times while CPU steal is high, and return the result with the least steal."""
     found: list[tuple[float, T]] = []
     while len(found) < TRIES:
-        began_s, stolen = time.monotonic(), StealCounter()
+        began_s = time.monotonic()
+        stolen = StealCounter()
         given = action()
         found.append((stolen.share(), given))
         if found[-1][0] <= STEAL_THRESHOLD or time.monotonic() - began_s > LONG_S:

@@ -11,7 +11,8 @@ from paceline.plan.measure.matmul_flops import threads
 from paceline.plan.measure.timing import repeat, significant, timed
 
 OPTIMIZERS = {"sgd": "torch.optim.sgd:SGD", "adam": "torch.optim.adam:Adam", "adamw": "torch.optim.adamw:AdamW"}
-SMALL, LARGE = (1, 64), (8, 1_000_000)
+SMALL = (1, 64)
+LARGE = (8, 1_000_000)
 """Tensors, and elements of each."""
 CONTRIBUTIONS = 3
 

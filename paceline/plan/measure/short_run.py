@@ -58,7 +58,8 @@ def train(worker: Any) -> None:
     workload = build(script) if script else Workload("tiny", nn.Linear(64, 64), (torch.ones(32, 64),), torch.mean)
     parameters = [parameter for parameter in workload.model.parameters() if parameter.requires_grad]
     model, optimizer = worker.prepare(workload.model, torch.optim.Adam(parameters, lr=0.0))
-    until_s, steps = time.perf_counter() + worker.args["seconds"], 0
+    until_s = time.perf_counter() + worker.args["seconds"]
+    steps = 0
     while steps < STEPS or time.perf_counter() < until_s:
         workload.loss_of(model, workload.batch).backward()
         optimizer.step()
@@ -82,7 +83,8 @@ def exchanges(
     steps_s = (push_s, step.others_s - round_trip_s, send_s, step.exchange_s - push_s)
 
     def costs(link: Link) -> Exchange:
-        copy_s, socket_s = 1 / device.copy_bytes_per_s, 8 / link.curve[-1][1]
+        copy_s = 1 / device.copy_bytes_per_s
+        socket_s = 8 / link.curve[-1][1]
         bytes_s = (copy_s, 0.0, 0.0, copy_s) if link.kind == "shm" else (socket_s,) * 4
         works = (Work(significant(max(0.0, a)), 0.0, significant(b)) for a, b in zip(steps_s, bytes_s, strict=True))
         return Exchange(link.kind, *works)

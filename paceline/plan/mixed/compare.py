@@ -22,7 +22,8 @@ def compare(
     """Return the best plan for each split mode and each subset of `clusters` (one per device type), so that adding a
     type never hurts. With `quality`, also compare policies by time to a loss."""
     score = by_quality(quality, task.batch) if quality else by_seconds
-    found, best = SearchResult(score=score), dict[tuple[object, ...], MixedPlan]()
+    found = SearchResult(score=score)
+    best = dict[tuple[object, ...], MixedPlan]()
     for plan in _plans(task, clusters, found, quality):
         key = (plan.way, *sorted(part.name for part in plan.parts))
         if (key not in best or score(plan) < score(best[key])) and accepts(plan, task):
@@ -51,7 +52,8 @@ def _alone(task: Task, found: SearchResult) -> Iterator[MixedPlan]:
     for count, reason, first in own.dropped.values():
         found.drop(reason, first, count)
     for plan in own.plans:
-        s, cluster = plan.strategy, task.cluster
+        s = plan.strategy
+        cluster = task.cluster
         stages = make_stages(s.pipeline, task.model.depth, s.layers)
         given = (plan.batch // s.data,) * s.data if s.pipeline == 1 else tuple(int(stage.layers) for stage in stages)
         capacity = float(cluster.device.memory_bytes)

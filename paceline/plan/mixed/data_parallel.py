@@ -38,7 +38,8 @@ def replicated(
                 if reason := replicas.why_invalid():
                     found.drop(reason, each[0])
                     continue
-                times, short = 1, True
+                times = 1
+                short = True
                 while short and times * data <= batch:
                     plans, short = replicas.plans(times)
                     yield from plans
@@ -90,7 +91,8 @@ class Replicas:
         def fits(replica: int, count: int) -> bool:
             return count <= capacities[owners[replica]]
 
-        best, equal = split_items(self.batch, each_s, own_s), nearly_equal(self.batch, len(owners))
+        best = split_items(self.batch, each_s, own_s)
+        equal = nearly_equal(self.batch, len(owners))
         free = best is not None and all(map(fits, range(len(owners)), best))
         by_speed = best if free else split_items(self.batch, each_s, own_s, fits)
         found = [self._plan("examples by speed", by_speed, times)] if by_speed else []
@@ -100,7 +102,8 @@ class Replicas:
 
     def _example_s(self, pool: int, times: int) -> tuple[float, float]:
         """Fit a linear cost model: the time per example, and the fixed time per step."""
-        estimator, some = self.pools[pool].estimator, max(1, self.batch // self.strategies[pool].data // times)
+        estimator = self.pools[pool].estimator
+        some = max(1, self.batch // self.strategies[pool].data // times)
         once_s, twice_s = (
             estimator.slowest(replace(self.strategies[pool], micro_batch=n * some)).total_s for n in (1, 2)
         )
@@ -116,9 +119,11 @@ class Replicas:
     def _plan(self, way: SplitMode, given: tuple[int, ...], times: int, pace: Pace = SYNCHRONOUS) -> MixedPlan:
         """Build a plan from the slowest compute, the slowest overlapped communication and the slowest update."""
         ends = accumulate((pool.devices // self.strategies[0].tensor for pool in self.pools), initial=0)
-        parts, steps = [], []
+        parts = []
+        steps = []
         for i, (start, end) in enumerate(pairwise(ends)):
-            pool, own = self.pools[i], given[start:end]
+            pool = self.pools[i]
+            own = given[start:end]
             micro_batch = max(1, math.ceil(max(own) / times))
             strategy = replace(self.strategies[i], micro_batch=micro_batch)
             step = step_time(pool, strategy, max(own), times, pace)
@@ -138,7 +143,8 @@ class Replicas:
 
 def step_time(pool: DevicePool, strategy: Strategy, examples: int, times: int, pace: Pace) -> StepTime:
     """Estimate a replica's step, with `examples` split as evenly as possible into `times` micro-batches."""
-    estimator, (few, more) = pool.estimator, divmod(examples, times)
+    estimator = pool.estimator
+    few, more = divmod(examples, times)
     sizes = (replace(strategy, micro_batch=n) for n in (few, few + 1))
     less, most = (estimator.total_step(each, times, estimator.slowest(each), 0.0, pace) for each in sizes)
     return StepTime(*(a + (b - a) * more / times for a, b in zip(less, most, strict=True)))

@@ -21,7 +21,9 @@ SCHEDULES: tuple[Schedule, ...] = ("1f1b", "zero-bubble")
 
 def pipelined(pools: Sequence[DevicePool], batch: int, found: SearchResult) -> MixedPlan | None:
     """Return the fastest pipeline over all orders of the pools, or None if none fits."""
-    depth, best, best_s = pools[0].estimator.task.model.depth, None, math.inf
+    depth = pools[0].estimator.task.model.depth
+    best = None
+    best_s = math.inf
     for plan, order in product(_strategies(pools, batch), permutations(pools)):
         found.looked_at += 1
         reason = why_invalid_split(plan, pools[0].estimator.task)
@@ -41,13 +43,15 @@ def pipelined(pools: Sequence[DevicePool], batch: int, found: SearchResult) -> M
                 continue
             step = _step_time(owners, scheduled, batch)
             if step.total_s < best_s:
-                best, best_s = (order, owners, scheduled, step), step.total_s
+                best = (order, owners, scheduled, step)
+                best_s = step.total_s
     return _as_plan(*best, batch) if best else None
 
 
 def _strategies(pools: Sequence[DevicePool], batch: int) -> Iterator[Strategy]:
     """Yield strategies whose tensor and data degrees divide every pool."""
-    model, common = pools[0].estimator.task.model, math.gcd(*(pool.devices for pool in pools))
+    model = pools[0].estimator.task.model
+    common = math.gcd(*(pool.devices for pool in pools))
     total = sum(pool.devices for pool in pools)
     for tensor in divisors(common) if model.shape else [1]:
         parallel = pools[0].estimator.task.splits_sequence(tensor)
@@ -78,15 +82,18 @@ def _times(owners: Sequence[DevicePool], plan: Strategy) -> list[StageTime]:
 
 def _step_time(owners: Sequence[DevicePool], plan: Strategy, batch: int) -> StepTime:
     """Return Σ t + (m − 1) max t, plus the slowest gradient synchronization and update."""
-    times, model = _times(owners, plan), owners[0].estimator.task.model
+    times = _times(owners, plan)
+    model = owners[0].estimator.task.model
     slowest = max(range(plan.pipeline), key=lambda i: times[i].total_s)
     others = [time for i, time in enumerate(times) if i != slowest]
-    hop_s, mean_s = mean(time.hop_s for time in others), mean(time.total_s - time.hop_s for time in others)
+    hop_s = mean(time.hop_s for time in others)
+    mean_s = mean(time.total_s - time.hop_s for time in others)
     most: dict[DevicePool, LocalParams] = {}
     for pool, stage in zip(owners, make_stages(plan.pipeline, model.depth, plan.layers), strict=True):
         own = local_params(model, plan, stage)
         most[pool] = max(most.get(pool, own), own, key=lambda each: each.total)
-    m, most_s = plan.micro_batches(batch), times[slowest]
+    m = plan.micro_batches(batch)
+    most_s = times[slowest]
     steps = {
         pool: pool.estimator.total_step(plan, m, most_s, mean_s, held=own, mean_hop_s=hop_s)
         for pool, own in most.items()
@@ -99,11 +106,14 @@ def _step_time(owners: Sequence[DevicePool], plan: Strategy, batch: int) -> Step
 def _as_plan(
     order: Sequence[DevicePool], owners: Sequence[DevicePool], plan: Strategy, step: StepTime, batch: int
 ) -> MixedPlan:
-    stages, times = make_stages(plan.pipeline, owners[0].estimator.task.model.depth, plan.layers), _times(owners, plan)
-    m, parts = plan.micro_batches(batch), []
+    stages = make_stages(plan.pipeline, owners[0].estimator.task.model.depth, plan.layers)
+    times = _times(owners, plan)
+    m = plan.micro_batches(batch)
+    parts = []
     for pool in order:
         own = [i for i, owner in enumerate(owners) if owner is pool]
         memory = max((stage_memory(pool.estimator.task, plan, stages[i]) for i in own), key=lambda use: use.total)
-        layers, busy_s = tuple(int(stages[i].layers) for i in own), m * max(times[i].total_s for i in own)
+        layers = tuple(int(stages[i].layers) for i in own)
+        busy_s = m * max(times[i].total_s for i in own)
         parts.append(PoolPlan(pool.name, pool.devices, plan, layers, busy_s, memory, pool.memory_bytes))
     return combined("layers by speed", parts, step, batch, m)

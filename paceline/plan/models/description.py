@@ -131,7 +131,10 @@ def transformer(shape: Transformer, name: str = "transformer", fused: bool = Tru
     >>> gpt.parameters, gpt.step_flops
     (Count('1.746e+11'), Flops('2.205 PFLOP'))
     """
-    s, h, queries, keys = shape.sequence, shape.hidden, shape.queries, int(shape.keys_and_values())
+    s = shape.sequence
+    h = shape.hidden
+    queries = shape.queries
+    keys = int(shape.keys_and_values())
     norm = h * (2 if shape.norm_bias else 1)
     norms = shape.norms_per_layer * norm // 2
     products = int(sum(inputs * outputs for inputs, outputs in shape.projections()))
@@ -144,7 +147,8 @@ def transformer(shape: Transformer, name: str = "transformer", fused: bool = Tru
 
     def mlp(count: int, active: int, inner: int, kept: float, repeated: int, others: int = 0) -> Layer:
         """Build a layer of `count` MLPs, `active` of them per token, plus `others` always-active parameters."""
-        kind, one = "experts" if count > 1 else "mlp", shape.matrices * h * inner
+        kind = "experts" if count > 1 else "mlp"
+        one = shape.matrices * h * inner
         biases = (shape.matrices - 1) * inner + h if shape.mlp_bias else 0
         held, works = (n * (one + biases) + others + norms for n in (count, active))
         return Layer(kind, kind, held, 2.0 * s * (active * one + others), kept, repeated, works)

@@ -138,7 +138,8 @@ def read(path: Path) -> Config:
 def from_config(path: Path, sequence: int | None = None) -> Description:
     """Describe a language model. Raises JobError for an unreadable, incomplete or unsupported config."""
     config = read(path)
-    kind, build = config.values.get("model_type"), "build it in a script and give script.py:build"
+    kind = config.values.get("model_type")
+    build = "build it in a script and give script.py:build"
     if not isinstance(kind, str) or (kind := canonical(kind, MODEL_TYPES)) not in MODEL_TYPES:
         known = ", ".join(sorted(MODEL_TYPES))
         raise JobError(f"{path}: model_type {kind!r} is not known", f"known are {known}; or {build}")
@@ -153,7 +154,8 @@ def from_config(path: Path, sequence: int | None = None) -> Description:
 
 
 def _shape(config: Config, kind: str, sequence: int | None) -> Transformer:
-    number, switch = config.number, config.switch
+    number = config.number
+    switch = config.switch
     fields = dict(MODEL_TYPES[kind])
     for key, names in SWITCHES.items():
         if config.values.get(key) is not None:
@@ -207,7 +209,8 @@ def _shape(config: Config, kind: str, sequence: int | None) -> Transformer:
 def _latent(config: Config) -> dict[str, Any]:
     """Read DeepSeek's latent attention, experts and leading dense layers."""
     number = config.number
-    rotary, each = number("qk_rope_head_dim"), number("moe_intermediate_size")
+    rotary = number("qk_rope_head_dim")
+    each = number("moe_intermediate_size")
     return {
         "latent": Latent(number("kv_lora_rank"), number("q_lora_rank", default=0), rotary, number("v_head_dim")),
         "head_dim": number("qk_nope_head_dim") + rotary,

@@ -57,9 +57,11 @@ def from_script(path: str) -> Description:
 @contextlib.contextmanager
 def _tracing(name: str) -> Iterator[None]:
     """Report tracing errors once, as JobError. Disable mkldnn, whose fused RNNs hide FLOPs and activations."""
-    fused, log = torch.backends.mkldnn.enabled, logging.getLogger("torch._subclasses.fake_tensor")
+    fused = torch.backends.mkldnn.enabled
+    log = logging.getLogger("torch._subclasses.fake_tensor")
     torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
-    quiet, log.disabled = log.disabled, True
+    quiet = log.disabled
+    log.disabled = True
     try:
         yield
     except PacelineError:
@@ -70,7 +72,8 @@ def _tracing(name: str) -> Iterator[None]:
             "check the input shapes, and avoid control flow that depends on tensor values",
         ) from error
     finally:
-        torch.backends.mkldnn.enabled, log.disabled = fused, quiet
+        torch.backends.mkldnn.enabled = fused
+        log.disabled = quiet
 
 
 def _trace(built: Workload) -> Description:
@@ -83,13 +86,15 @@ def _trace(built: Workload) -> Description:
     seen = {
         _storage_id(p): p for p in (*module.parameters(), *module.buffers())
     }  # the references keep storage ids unique
-    within, needed = [""], _TensorLifetimes(frozenset(seen))
+    within = [""]
+    needed = _TensorLifetimes(frozenset(seen))
     counter = FlopCounterMode(display=False, custom_mapping=UNCOUNTED)
 
     def count() -> None:
         """Attribute new FLOPs to the running module."""
         nonlocal counted
-        before, counted = counted, float(counter.get_total_flops())
+        before = counted
+        counted = float(counter.get_total_flops())
         flops[within[-1]] = flops.get(within[-1], 0.0) + counted - before
 
     def enter(path: str) -> None:
@@ -134,7 +139,8 @@ class _TensorLifetimes(TorchDispatchMode):
         self.used: dict[int, tuple[Tensor, int, int]] = {}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result, now = func(*args, **(kwargs or {})), len(self.done)
+        result = func(*args, **(kwargs or {}))
+        now = len(self.done)
         for tensor in tree_leaves((args, kwargs, result)):
             if isinstance(tensor, Tensor) and _storage_id(tensor) not in self.own:
                 alive, first, _ = self.used.get(_storage_id(tensor), (tensor, now, now))
@@ -177,7 +183,8 @@ def _layers(
                 counted.add(id(parameter))
                 parameters += parameter.numel()
                 frozen += 0 if parameter.requires_grad else parameter.numel()
-        work, bytes_ = flops.get(path, 0.0), kept.get(path, 0.0)
+        work = flops.get(path, 0.0)
+        bytes_ = kept.get(path, 0.0)
         if parameters or work or bytes_:
             end = ends.get(path, len(ends))
             found[path] = Layer(

@@ -118,7 +118,9 @@ class Transformer:
 
     def projections(self, tensor: int = 1) -> list[tuple[float, float]]:
         """Return (inputs, outputs) of each attention matrix per device. Latent down-projections are replicated."""
-        h, q, out = self.hidden, self.queries / tensor, self.outputs / tensor
+        h = self.hidden
+        q = self.queries / tensor
+        out = self.outputs / tensor
         if self.latent is None:
             return [(h, q + self.keys_and_values(tensor)), (out, h)]
         keys, queries, rotary, value = (getattr(self.latent, key) for key in ("keys", "queries", "rotary", "value"))
@@ -140,7 +142,9 @@ class Transformer:
     def kept(self, tensor: int = 1) -> tuple[ActivationBytes, ActivationBytes]:
         """Return attention and MLP activations per token and device (Korthikanti et al. 2022, arXiv 2205.05198, section
         4). Experts also save copies of their inputs and outputs."""
-        h, mask, inside = self.hidden, self.hidden if self.dropout else 0, 2 * (4 if self.gated else 2) / tensor
+        h = self.hidden
+        mask = self.hidden if self.dropout else 0
+        inside = 2 * (4 if self.gated else 2) / tensor
         latent = 4 * (self.latent.keys + self.latent.queries) if self.latent else 0
         heads = 2 * ((self.queries + self.outputs) / tensor + self.keys_and_values(tensor))
         attention = ActivationBytes(4.0 * h + mask + latent, heads)

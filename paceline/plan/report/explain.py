@@ -39,7 +39,8 @@ UPGRADES = {
 
 def explain(plan: Plan, task: Task, found: SearchResult) -> list[str]:
     """Return the sentences printed below the table for the best plan."""
-    total, parts = plan.seconds, plan.time.by_kind()
+    total = plan.seconds
+    parts = plan.time.by_kind()
     sentences = [*caveats(plan, [task]), where_time_goes(plan), *throughput_note(task.cluster.device)]
     if task.model.shape and task.model.shape.causal and task.practice.attention != "plain" and utilisation(plan, task):
         sentences.append("MFU excludes causally masked attention FLOPs, which most papers include.")
@@ -65,7 +66,8 @@ def explain(plan: Plan, task: Task, found: SearchResult) -> list[str]:
     large = found.too_large
     in_sight = large is not None and large.devices == plan.devices and large.memory.total < 2 * there
     if large is not None and in_sight and large.seconds < 0.99 * plan.seconds:
-        memory, seconds = about(Bytes(large.memory.total)), about(Seconds(large.seconds))
+        memory = about(Bytes(large.memory.total))
+        seconds = about(Seconds(large.seconds))
         sentences.append(f"With {memory} a device, a step could take {seconds}: {large.strategy}.")
     return sentences
 
@@ -76,7 +78,8 @@ def caveats(plan: Plan, tasks: Sequence[Task]) -> list[str]:
 
 
 def library_note(task: Task) -> str:
-    does, words = task.practice, ["fused kernels"]
+    does = task.practice
+    words = ["fused kernels"]
     if task.model.shape:
         words.append(does.attention.replace("flash", "FlashAttention").replace("plain", "plain attention"))
         words.append("fused cross-entropy" if does.fused_loss else "logits kept in 32 bits")
@@ -87,7 +90,8 @@ def library_note(task: Task) -> str:
 
 
 def where_time_goes(plan: Plan) -> str:
-    total, parts = plan.seconds, plan.time.by_kind()
+    total = plan.seconds
+    parts = plan.time.by_kind()
     first, *rest = sorted(parts, key=lambda kind: -parts[kind])
     words = f"{parts[first] / total:.0%} of the step is {TIME_LABELS[first]}"
     shown = [f"{TIME_LABELS[kind]} {parts[kind] / total:.0%}" for kind in rest[:3] if parts[kind] > 0.005 * total]
@@ -117,7 +121,8 @@ def upgrade_gains(plan: Plan, task: Task) -> dict[str, float]:
 def utilisation(plan: Plan, task: Task) -> tuple[float, FlopsPerSecond] | None:
     """Return MFU and FLOP/s per device, or None if the peak is unknown. Unlike most papers, this excludes the masked
     FLOPs that fused attention skips."""
-    shape, work = task.model.shape, float(task.model.step_flops)
+    shape = task.model.shape
+    work = float(task.model.step_flops)
     if shape is not None and shape.causal and task.practice.attention != "plain":
         work -= 3 * shape.sequence**2 * (shape.queries + shape.outputs) * shape.seen * shape.layers
     work *= plan.batch / plan.seconds / plan.devices

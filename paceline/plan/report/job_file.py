@@ -23,16 +23,20 @@ CODECS = {"fp16": "half", "bf16": "half:bf16"}
 def to_toml(plan: Plan, tasks: Sequence[Task], script: str) -> str:
     """Render a job with the plan's split, given one task per device type. Unsupported features go into the
     `not_yet` table, which makes `paceline train` reject the job."""
-    task, strategy, pace = tasks[0], plan.strategy, plan.pace
+    task = tasks[0]
+    strategy = plan.strategy
+    pace = plan.pace
     micro_batch: int | list[int]
     k = pace.quorum(strategy.data)
-    accumulate, micro_batch = strategy.micro_batches(plan.batch), strategy.micro_batch
+    accumulate = strategy.micro_batches(plan.batch)
+    micro_batch = strategy.micro_batch
     if isinstance(plan, MixedPlan) and strategy.pipeline == 1:
         accumulate = plan.micro_batches
         micro_batch = [max(1, round(count / accumulate)) for part in plan.parts for count in part.assigned]
     parallel = _parallel(strategy, accumulate, task)
     if strategy.pipeline > 1:  # the pipeline divides each batch itself
-        accumulate, micro_batch = 1, accumulate * strategy.micro_batch
+        micro_batch = accumulate * strategy.micro_batch
+        accumulate = 1
     elif parallel.fsdp > 1 and isinstance(micro_batch, list):
         micro_batch = min(micro_batch)
     strategies = [part.strategy for part in plan.parts] if isinstance(plan, MixedPlan) else [strategy]
@@ -56,7 +60,8 @@ def to_toml(plan: Plan, tasks: Sequence[Task], script: str) -> str:
         **exchange,
     )
     changed = changed_settings(job)
-    missing, count = runnable.unsupported(plan, task), runnable.hosts(plan, task.cluster)
+    missing = runnable.unsupported(plan, task)
+    count = runnable.hosts(plan, task.cluster)
     if missing:
         changed["not_yet"] = {
             "parts": missing,
@@ -104,7 +109,8 @@ def _precision(tasks: Sequence[Task]) -> str:
 
 def _exchange(plan: Plan, task: Task) -> dict[str, Any]:
     """Choose all-reduce for synchronous unsharded plans, and parameter servers otherwise."""
-    pace, overlaps = plan.pace, task.practice.data_overlap
+    pace = plan.pace
+    overlaps = task.practice.data_overlap
     codec = CODECS.get(pace.codec, pace.codec)
     if pace.placement == "dedicated":
         servers: Any = {"count": plan.strategy.data, "placement": "dedicated"}

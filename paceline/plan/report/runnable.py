@@ -32,7 +32,8 @@ def unsupported(plan: Plan, task: Task) -> list[str]:
 
 def features(plan: Plan) -> list[str]:
     """Name the features of a plan's job, as the table of combinations does."""
-    strategy, pace = plan.strategy, plan.pace
+    strategy = plan.strategy
+    pace = plan.pace
     is_split = strategy.shard == 3 or strategy.tensor * strategy.pipeline > 1
     workers = 1 if strategy.shard == 3 else strategy.data
     used = {
@@ -71,7 +72,8 @@ def how_to_start(plan: Plan) -> str:
 
 def runner(plan: Plan, task: Task) -> str:
     """Name the software that can run a plan: "train", another library, or "none"."""
-    strategy, pace = plan.strategy, plan.pace
+    strategy = plan.strategy
+    pace = plan.pace
     if is_supported(plan, task):
         return "train"
     by_speed = isinstance(plan, MixedPlan) and plan.way == "examples by speed"
@@ -84,7 +86,8 @@ def runner(plan: Plan, task: Task) -> str:
 
 def nearest(tasks: Sequence[Task]) -> str:
     """Describe the fastest plan that `train` supports on one of the device types, or why none fits."""
-    best, why = (float("inf"), ""), ""
+    best = (float("inf"), "")
+    why = ""
     for task in tasks:
         found = search(replace(task, is_for_train=True), keep=1)
         if found.plans:

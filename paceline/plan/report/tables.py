@@ -104,7 +104,8 @@ def show(
     console.print(table)
     if answer.quality:
         console.print(quality_note(answer.quality, task, trained))
-    winner, its = plans[0], answer.task(plans[0])
+    winner = plans[0]
+    its = answer.task(plans[0])
     for sentence in compression_advice.sentences(compressed, winner, its) if compressed else ():
         console.print(sentence)
     for sentence in explain.explain(winner, its, answer.found):
@@ -149,7 +150,8 @@ def _row(plan: Plan, answer: Ranking, trained: float | None) -> dict[str, Any]:
         row["efficiency"] = plan.efficiency
     if hosts := server_hosts(plan, task.cluster):
         row["server_hosts"] = hosts
-    price, devices = task.cluster.device.price_per_hour, paid_devices(plan, task.cluster)
+    price = task.cluster.device.price_per_hour
+    devices = paid_devices(plan, task.cluster)
     if price is not None:
         row["price_per_step"] = plan.seconds / 3600 * devices * price
     if trained is not None:

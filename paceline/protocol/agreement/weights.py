@@ -61,7 +61,8 @@ class WeightComparison:
             del self._first[next(iter(self._first))]
         if first == rank:
             return []
-        found, ranks = [], (min(first, rank), max(first, rank))
+        found = []
+        ranks = (min(first, rank), max(first, rank))
         between = f"between workers {ranks[0]} and {ranks[1]} at step {step}"
         if sample.optimizer_steps != reference.optimizer_steps and not self._has_reported_steps:
             self._has_reported_steps = True

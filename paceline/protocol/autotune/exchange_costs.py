@@ -10,7 +10,8 @@ from paceline.protocol import messages as m
 ELEMENT_BYTES = {"int8": 1.02, "int4": 0.57}
 CODECS = ("none", *ELEMENT_BYTES)
 """From the mildest."""
-SEND_S, ENCODE_S_PER_ELEMENT = 0.003, 8e-9
+SEND_S = 0.003
+ENCODE_S_PER_ELEMENT = 8e-9
 """Until it is measured: a worker's time for sending any delta, and in addition for compressing one."""
 CODING_FACTOR = 3
 """The CPU time of a whole exchange, with the server's and the merge, as a multiple of the worker's time for sending."""

@@ -23,12 +23,17 @@ HYSTERESIS = 1.5
 """After the trial, an exchange must miss those limits by this factor, and an interval be this much too long."""
 TRIAL_S = 1.0
 """An exchange that is predicted to take longer than this, and longer than a step, is not even tried."""
-MAX_INTERVAL, MIN_EXCHANGES = 500, 8
-SYNC_SAMPLES, LOCAL_SAMPLES, MAX_SAMPLES = 5, 2, 1000
+MAX_INTERVAL = 500
+MIN_EXCHANGES = 8
+SYNC_SAMPLES = 5
+LOCAL_SAMPLES = 2
+MAX_SAMPLES = 1000
 """A window has at least this many synchronous steps or exchanges of deltas, and at most that many."""
 WINDOW_S = 4.0
 """After the trial, a window also lasts this long, and two in a row must call for the same change."""
-PROBATION, BACKOFF, MAX_SETBACKS = 4, 4, 4
+PROBATION = 4
+BACKOFF = 4
+MAX_SETBACKS = 4
 """If a tighter plan fails within so many windows, the next needs this factor more windows in a row, up to so often."""
 TRIAL_WINDOWS = 6
 """The trial ends with the first window that changes nothing, or after this many."""
@@ -81,7 +86,10 @@ class Autotuner:
         self._restart()
 
     def _restart(self) -> None:
-        self._timings, self._window_s, self._streaks, self._remarks = {}, {}, {}, set()
+        self._timings = {}
+        self._window_s = {}
+        self._streaks = {}
+        self._remarks = set()
         self._trial_windows = TRIAL_WINDOWS
         self.costs.forget()
 
@@ -99,13 +107,15 @@ class Autotuner:
 
     def _first_plan(self, timing: m.Timing, workers: Collection[int], updates: int) -> list[Action]:
         """The first step includes start-up, so its time is only an upper bound. It does not affect the codec."""
-        step_s, costs = timing.compute_s / timing.steps, self.costs
+        step_s = timing.compute_s / timing.steps
+        costs = self.costs
         if not self._may_switch:
             why = f"The first step takes {Seconds(step_s)}, and no network link limits the bandwidth."
             why = why if self._can_switch else notices.CANNOT_SWITCH
             why = "Sparse tables need an update at every step." if costs.spec.tables else why
             return self._publish(m.SyncPlan(is_final=True), workers, why)
-        plan, exchange_s = m.SyncPlan(), costs.exchange_s("none")
+        plan = m.SyncPlan()
+        exchange_s = costs.exchange_s("none")
         if exchange_s > max(TRIAL_S, step_s):
             codec = costs.codec_for(0.0)
             every = _limited(costs.steps_for(codec, costs.exchange_s(codec), step_s), timing.run_steps)
@@ -167,7 +177,8 @@ class Autotuner:
             due.discard("looser")
         self._streaks = {kind: streak for kind, streak in streaks.items() if kind not in due}
         if "looser" in due and self._probation:
-            self._setbacks, self._probation = min(self._setbacks + 1, MAX_SETBACKS), 0
+            self._setbacks = min(self._setbacks + 1, MAX_SETBACKS)
+            self._probation = 0
         self._probation = PROBATION if "tighter" in due else max(0, self._probation - 1)
         return due
 
@@ -183,7 +194,8 @@ class Autotuner:
             is_enough = is_enough and (count == MAX_SAMPLES or max(self._window_s.values()) >= WINDOW_S)
         if not is_enough:
             return None
-        self._timings, self._window_s = {}, {}
+        self._timings = {}
+        self._window_s = {}
         return Window(timings)
 
     def _measure_exchange(self, plan: m.SyncPlan, window: Window) -> tuple[str, float, bool]:

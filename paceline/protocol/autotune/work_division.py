@@ -7,7 +7,8 @@ from statistics import median
 from paceline.protocol.autotune.timings import Window
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 
-MIN_GAIN, MIN_GAIN_S = 0.1, 0.005
+MIN_GAIN = 0.1
+MIN_GAIN_S = 0.005
 """Work is divided anew only if that saves this share of a step's time, and this much time."""
 
 ByRank = Mapping[int, int]

@@ -107,7 +107,8 @@ class AllReduceBackend(CoordinatorBackend):
         """Broadcast any edit made after the epoch's last update, before the workers continue."""
         if self.editor not in self.peers.members or not self.peers.is_idle:
             return []
-        self.peers.synced, self.editor = {self.editor}, None
+        self.peers.synced = {self.editor}
+        self.editor = None
         self.peers.absent.clear()
         return broadcast(self.peers.members, self.peers.regroup({}))
 
@@ -138,5 +139,7 @@ class AllReduceBackend(CoordinatorBackend):
         for rank, _, optimizer_index, step in self.reduced:
             release = self.releases.get(rank) or m.Release(step, version, optimizer_index=optimizer_index)
             out.append(SendTo(("worker", rank), msgspec.structs.replace(release, group=self.group)))
-        self.reduced, self.releases, self.group = [], {}, None
+        self.reduced = []
+        self.releases = {}
+        self.group = None
         return out

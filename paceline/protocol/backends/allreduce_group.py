@@ -98,7 +98,8 @@ class GroupState:
             return {}
         self.synced.add(rank)
         if self.optimizer_index is None:
-            self.optimizer_index, self.first = optimizer_index, rank
+            self.optimizer_index = optimizer_index
+            self.first = rank
         if optimizer_index != self.optimizer_index:
             raise optimizer_order_error({self.first: self.optimizer_index, rank: optimizer_index})
         return self._fill()
@@ -133,7 +134,8 @@ class GroupState:
         return fills
 
     def _end(self) -> None:
-        self.optimizer_index, self.first = None, -1
+        self.optimizer_index = None
+        self.first = -1
         self.filling.clear()
         self.announced.clear()
 

@@ -44,7 +44,8 @@ class InitialWeights:
             return []
         holders = [rank for rank, register in registered.items() if wanted.items() <= register.digests.items()]
         self.writer = min(holders, key=lambda rank: (not registered[rank].has_folder, rank))
-        self._requested, self.archived = wanted, {}
+        self._requested = wanted
+        self.archived = {}
         return [SendTo(("worker", self.writer), m.WriteArchive())]
 
     def archive_written(self, problem: str) -> list[Action]:
@@ -58,7 +59,8 @@ class InitialWeights:
     def left(self, rank: int) -> None:
         """Withdraw the request to a worker that has left."""
         if rank == self.writer:
-            self.writer, self._requested = None, {}
+            self.writer = None
+            self._requested = {}
 
     def to_upload(self) -> list[Chunk]:
         """Return the chunks that the servers cannot read from the archive."""
@@ -88,7 +90,8 @@ class InitialWeights:
 
     def held_by(self, register: m.Register) -> tuple[int, ...]:
         """Return the chunks whose initial values a worker already holds."""
-        digests, chunks = self._uploaded | self.archived, self.layout.chunks if self.layout is not None else ()
+        digests = self._uploaded | self.archived
+        chunks = self.layout.chunks if self.layout is not None else ()
         return tuple(chunk.index for chunk in chunks if _holds(register, chunk, digests))
 
 

@@ -29,7 +29,8 @@ class MachinesBackend(CoordinatorBackend):
 
     def end_turn(self, version: int) -> list[Action]:
         """Send a receipt last, so that a worker that has it also knows whether its step has made a checkpoint due."""
-        receipts, self.receipts = self.receipts, []
+        receipts = self.receipts
+        self.receipts = []
         return receipts
 
     def admit(self, newcomers: Mapping[int, m.GroupMember], release: m.Release) -> list[Action]:
@@ -37,7 +38,8 @@ class MachinesBackend(CoordinatorBackend):
         (rank,) = newcomers
         if self.has_begun and self.rejoining.pop(rank, None) is None:
             raise model_lost_error()
-        self.holder, self.has_begun = rank, True
+        self.holder = rank
+        self.has_begun = True
         return broadcast(newcomers, release)
 
     def expect_back(self, rank: int, until_s: float) -> None:

@@ -66,25 +66,31 @@ class EditTracker:
         if (script := self.scripts.get(worker)) is not None:
             script.steps += 1
             script.local_steps = max(script.local_steps, step) + 1
-            script.edits, script.is_late, script.between_epochs = 0, False, False
+            script.edits = 0
+            script.is_late = False
+            script.between_epochs = False
 
     def caught_up(self, worker: int) -> None:
         """Stop ignoring a late joiner's edits."""
         if (script := self.scripts.get(worker)) is not None:
-            script.edits, script.is_late = 0, False
+            script.edits = 0
+            script.is_late = False
 
     def end_epoch(self) -> None:
         """Equalise the common count: all scripts are at the same statement, even if some had fewer batches."""
         steps = max((script.steps for script in self.scripts.values()), default=0)
         edits = max((script.edits for script in self.scripts.values()), default=0)
         for script in self.scripts.values():
-            script.steps, script.edits, script.between_epochs = steps, edits, True
+            script.steps = steps
+            script.edits = edits
+            script.between_epochs = True
 
     def accept(self, worker: int) -> bool:
         """Record a worker's edit. Return True if it is new, and False if it repeats another worker's edit."""
         if (script := self.scripts.get(worker)) is None:
             return False
-        point, local = (script.steps, script.edits), (script.local_steps, script.edits)
+        point = (script.steps, script.edits)
+        local = (script.local_steps, script.edits)
         editors = self._earlier_editors(worker, script)
         script.edits += 1
         if not script.between_epochs:

@@ -32,7 +32,8 @@ class PendingCheckpoints:
         self._missing: dict[int, dict[int, m.CheckpointFile]] = {}
         self._completing: set[int] = set()
         self._copying: int | None = None
-        self._began_s, self._next_s = 0.0, -math.inf
+        self._began_s = 0.0
+        self._next_s = -math.inf
         self._requested: dict[int, m.CopyStage] = {}
         self._urgent: int | None = None
         self._advanced_s = 0.0
@@ -70,21 +71,26 @@ class PendingCheckpoints:
         del self._missing[number]
         self._completing.discard(number)
         if number == self._copying:
-            self._copying, self._next_s = None, now_s + PAUSE_FACTOR * (now_s - self._began_s)
+            self._copying = None
+            self._next_s = now_s + PAUSE_FACTOR * (now_s - self._began_s)
 
     # Copying ----------------------------------------------------------------------------------------------------------
 
     def set_machines(self, count: int) -> None:
-        self.machines, self._copying, self._requested = count, None, {}
+        self.machines = count
+        self._copying = None
+        self._requested = {}
 
     def choose(self, urgent: int | None, now_s: float) -> None:
         """Choose the checkpoint to copy. Only an `urgent` one interrupts another copy, or the pause after it."""
         is_free = self._copying is None and now_s >= self._next_s
         target = urgent if urgent is not None else max(self._missing, default=None) if is_free else self._copying
         if self.machines and target != self._copying:
-            self._copying, self._began_s = target, now_s
+            self._copying = target
+            self._began_s = now_s
         if urgent != self._urgent:
-            self._urgent, self._advanced_s = urgent, now_s
+            self._urgent = urgent
+            self._advanced_s = now_s
 
     def stalled(self, number: int, limit_s: float, now_s: float) -> list[int]:
         """List the machines that owe files of an urgent checkpoint, if nothing has arrived for `limit_s`."""

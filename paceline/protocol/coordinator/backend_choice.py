@@ -21,7 +21,8 @@ class BackendChoice:
     @property
     def waiting(self) -> dict[int, m.ProposeBackend]:
         """The unanswered proposals of workers that are still connected."""
-        connected, incarnations = self.run.connected, self.run.membership.incarnations
+        connected = self.run.connected
+        incarnations = self.run.membership.incarnations
         return {
             rank: proposal
             for rank, (incarnation, proposal) in sorted(self._waiting.items())
@@ -34,12 +35,15 @@ class BackendChoice:
 
     def advance(self) -> list[Action]:
         """Choose as soon as that is possible, and answer the workers that wait."""
-        run, waiting, out = self.run, self.waiting, list[Action]()
+        run = self.run
+        waiting = self.waiting
+        out = list[Action]()
         if self._is_allreduce is None and (waiting or run.registered):
             self._obstacle = self._find_obstacle(waiting)
             if not self._obstacle and not run.expected <= waiting.keys():
                 return []
-            self._is_allreduce, self._hosts = not self._obstacle, {each.host for each in waiting.values()}
+            self._is_allreduce = not self._obstacle
+            self._hosts = {each.host for each in waiting.values()}
             if self._is_allreduce:
                 what = "every worker has its own accelerator, so the run uses all-reduce and steps the optimizer there"
                 out += [LogEvent("backend", {"via": "allreduce"}), notice(f'{what}; via = "servers" turns this off')]

@@ -30,7 +30,8 @@ ASSUMED_PARAMETERS_PER_S = 8e6
 
 MAX_FIRST_INTERVAL_S = 1800.0
 
-OVERDUE_STEPS, OVERDUE_STEPS_AT_END = 20, 5
+OVERDUE_STEPS = 20
+OVERDUE_STEPS_AT_END = 5
 """A checkpoint is overdue if a worker makes so many steps without reaching it. It normally takes one or two."""
 
 OVERDUE_S = 1800.0
@@ -129,7 +130,9 @@ class CheckpointTracker:
 
     def begin_phase(self, training_phase: int) -> None:
         """Count updates from 0 again. A checkpoint that is due is taken in the new phase."""
-        self.training_phase, self.is_paused, self._last_periodic = training_phase, False, None
+        self.training_phase = training_phase
+        self.is_paused = False
+        self._last_periodic = None
         self._forget_owed()
         self.captured.clear()
 
@@ -143,7 +146,8 @@ class CheckpointTracker:
         if self._last_periodic is None:
             self._last_periodic = updates - 1, self.now_s
             self._choose_interval()
-        since, since_s = updates - self._last_periodic[0], self.now_s - self._last_periodic[1]
+        since = updates - self._last_periodic[0]
+        since_s = self.now_s - self._last_periodic[1]
         is_time = 0 < self.every_updates <= since or 0 < self._interval_s <= since_s
         if not (is_time or self.every_update) or self.is_due or self.saving is not None or self.is_refused:
             return False
@@ -153,7 +157,9 @@ class CheckpointTracker:
             return False
         if is_time:
             self._last_periodic = updates, self.now_s
-        self.is_due, self.needs_fsync, self._owed = True, is_time, self._owed or (updates, self.now_s)
+        self.is_due = True
+        self.needs_fsync = is_time
+        self._owed = self._owed or (updates, self.now_s)
         return True
 
     def count_steps(self, workers: Collection[int], optimizer_index: int) -> None:
@@ -167,7 +173,8 @@ class CheckpointTracker:
         """Return a warning, once, if training has gone well past a checkpoint that was due. Otherwise return ""."""
         if self._owed is None or self._is_reported or self.is_refused:
             return ""
-        steps, late_s = max(self._steps_while_due.values(), default=0), self.now_s - self._owed[1]
+        steps = max(self._steps_while_due.values(), default=0)
+        late_s = self.now_s - self._owed[1]
         is_passed = steps >= max(OVERDUE_STEPS, self.every_updates) and late_s >= self._interval_s
         is_passed |= is_end and steps >= OVERDUE_STEPS_AT_END and self.automatic is None
         if is_passed and late_s >= self.vote_s:
@@ -192,7 +199,8 @@ class CheckpointTracker:
 
     def on_committed(self) -> None:
         """Record a successful commit."""
-        self.retries, self._committed_s = 0, self.now_s
+        self.retries = 0
+        self._committed_s = self.now_s
         if self._owed is not None:  # The next one may be due already.
             self._owed = self.saved_updates, self.now_s
         if self.automatic is not None:
@@ -207,7 +215,8 @@ class CheckpointTracker:
 
     def refuse(self) -> None:
         """Take no more checkpoints. One that is already being written is completed."""
-        self.is_refused, self.is_due = True, False
+        self.is_refused = True
+        self.is_due = False
         self.captured.clear()
         if self.last == self.number:
             self.last = None
@@ -216,7 +225,9 @@ class CheckpointTracker:
         """Make a final checkpoint due now. Return False if that was already done."""
         if self.last is not None:
             return False
-        self.last, self.is_due, self.needs_fsync = self.number, True, True
+        self.last = self.number
+        self.is_due = True
+        self.needs_fsync = True
         return True
 
     def suspend_afresh(self) -> None:
@@ -258,7 +269,9 @@ class CheckpointTracker:
         self.saving = msgspec.structs.replace(self.saving, training_stage=self.training_phase)
         self.missing = {("server", index) for index in range(self.shards)}
         self.missing |= {("worker", rank) for rank in self.captured}
-        self.is_due, self.number, self.saved_updates = False, self.number + 1, sum(versions)
+        self.is_due = False
+        self.number += 1
+        self.saved_updates = sum(versions)
         self._steps_while_due.clear()
         self.captured.clear()
         if self.automatic is not None:
@@ -291,14 +304,16 @@ class CheckpointTracker:
         self.captured.pop(worker, None)
         if self.saving is None or ("worker", worker) not in self.missing:
             return None
-        number, self.saving = self.saving.number, None
+        number = self.saving.number
+        self.saving = None
         return number
 
     def retry(self, number: int) -> bool:
         """Make a replacement for a failed checkpoint due. Return False if one is under way, or too many have failed."""
         if self.is_due or self.number > number + 1 or self.retries >= MAX_RETRIES or self.is_refused:
             return False
-        self.is_due, self.retries = True, self.retries + 1
+        self.is_due = True
+        self.retries += 1
         if self.last == number:
             self.last = self.number
         return True
@@ -307,7 +322,9 @@ class CheckpointTracker:
         """Return the manifest, exactly once, when all files have been written."""
         if self.saving is None or self.missing:
             return None
-        manifest, self.committing, self.saving = self.saving, self.saving.number, None
+        manifest = self.saving
+        self.committing = self.saving.number
+        self.saving = None
         return manifest
 
     @property

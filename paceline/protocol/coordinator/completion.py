@@ -27,13 +27,16 @@ class Completion:
     ) -> None:
         self.pending = PendingCheckpoints()
         self._mirrors = Mirrors()
-        self._tracker, self._preemption, self._report = tracker, preemption, report
+        self._tracker = tracker
+        self._preemption = preemption
+        self._report = report
         self._unreported: dict[int, str] = {}
         self._written_s: dict[int, float] = {}
         self._keeps_stages = True
 
     def handle(self, event: events.CheckpointEvent, now_s: float) -> list[Action]:
-        pending, out = self.pending, list[Action]()
+        pending = self.pending
+        out = list[Action]()
         match event:
             case events.FolderOpened():
                 pending.on_complete(event.newest, now_s)
@@ -70,7 +73,8 @@ class Completion:
 
     def advance(self, now_s: float) -> list[Action]:
         """Do what the last event, or the passing of time, has made possible."""
-        pending, reports = self.pending, list[Action]()
+        pending = self.pending
+        reports = list[Action]()
         while (oldest := min(self._unreported, default=None)) is not None:
             if self._is_held(oldest, now_s):
                 if not (warning := self._stall_warning(oldest, now_s)):

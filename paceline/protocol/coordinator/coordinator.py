@@ -202,7 +202,8 @@ class Coordinator:
             case m.ArchiveWritten(problem) if rank == run.initial.writer:
                 return run.initial.archive_written(problem) + self.startup.set_up_if_ready()
             case m.Interrupted():
-                run.interrupted, run.on_failure = True, "continue"
+                run.interrupted = True
+                run.on_failure = "continue"
                 run.expected &= run.connected
                 run.checkpoints.may_save_alone = False  # The last worker saves the weights instead.
             case m.Finished(early):
@@ -231,7 +232,8 @@ class Coordinator:
         return []
 
     def _from_shard(self, index: int, message: m.Message) -> list[Action]:
-        phase, training = self.run.phase, self.run.training
+        phase = self.run.phase
+        training = self.run.training
         match message:
             case m.ShardReady() if phase == "setting up":
                 return self.startup.on_shard_ready(index)

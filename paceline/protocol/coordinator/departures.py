@@ -106,14 +106,16 @@ class Departures:
 
     def on_replaced(self, old: leases.Departed, incarnation: int, now_s: float) -> list[Action]:
         """Handle a new connection for a live rank. A process that only rejoins, as after Ctrl-C, keeps its replica."""
-        run, (role, index) = self.run, old.member
+        run = self.run
+        role, index = old.member
         if role == "worker" and leases.is_rejoin(incarnation) and run.training is not None and run.phase == "running":
             run.training.backend.expect_back(index, now_s + run.start_s)
         return self.on_lost(old, now_s)
 
     def expire_leases(self, now_s: float) -> list[Action]:
         """Remove silent processes. A sole training worker gets more time, because no other could take over."""
-        run, out = self.run, list[Action]()
+        run = self.run
+        out = list[Action]()
         is_lone = len(run.unfinished) == 1 and run.phase == "running" and run.on_failure != "stop"
         lone: Member | None = ("worker", min(run.unfinished)) if is_lone else None
         for lost in leases.step(run.membership, leases.Tick(now_s, lone, run.start_s)):
@@ -141,7 +143,8 @@ class Departures:
 
     def check_timeout(self, now_s: float) -> list[Action]:
         """End a run that has had no workers for too long."""
-        run, wait_s = self.run, self.run.admission.wait_s
+        run = self.run
+        wait_s = self.run.admission.wait_s
         if run.empty_since_s is None or now_s - run.empty_since_s <= wait_s:
             return []
         if run.loading:
@@ -178,9 +181,11 @@ class Departures:
 
     def on_lost(self, lost: leases.Departed, now_s: float) -> list[Action]:
         """Handle a process that disconnected, timed out or was replaced before it had finished."""
-        run, reason = self.run, lost.reason
+        run = self.run
+        reason = lost.reason
         role, index = lost.member
-        who, see_log = run.name_worker(index), f"see {run.logs.of(lost.member)}"
+        who = run.name_worker(index)
+        see_log = f"see {run.logs.of(lost.member)}"
         if run.phase == "ended":
             return []
         if role == "server":
@@ -223,7 +228,8 @@ class Departures:
 
     def refuse_early_guests(self, rank: int, register: m.Register, now_s: float) -> list[Action]:
         """Compare the optional workers that came first with a launched one, which defines the run."""
-        run, out = self.run, list[Action]()
+        run = self.run
+        out = list[Action]()
         if run.phase == "gathering" and not run.is_optional(rank) and all(map(run.is_optional, run.registered)):
             for guest, registered in sorted(run.registered.items()):
                 try:
@@ -239,7 +245,8 @@ class Departures:
 
         If the last workers leave with errors, the run ends, because their replacements would meet the same ones.
         """
-        run, out = self.run, list[Action]()
+        run = self.run
+        out = list[Action]()
         if ended := self._end_lockstep(rank, reason):
             return ended
         if run.phase != "saving" and rank not in run.registered and rank not in run.standby:
@@ -270,7 +277,8 @@ class Departures:
 
     def _end_lockstep(self, rank: int, reason: str) -> list[Action]:
         """Restart or end a run that cannot replace this worker alone, because the others would be ahead of it."""
-        run, register = self.run, self.run.registered.get(rank)
+        run = self.run
+        register = self.run.registered.get(rank)
         if run.phase != "running" or run.on_failure != "restart" or register is None or not register.data.in_lockstep:
             return []
         what = f"worker {rank} was lost ({reason}), and a Trainer, accelerate or Lightning loop needs all its workers"

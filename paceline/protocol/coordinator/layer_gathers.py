@@ -21,7 +21,8 @@ class LayerGathers:
     requested_s: float | None = None
 
     def add(self, rank: int, request: m.Gather, now_s: float) -> None:
-        self.requests[rank], self.requested_s = request, now_s
+        self.requests[rank] = request
+        self.requested_s = now_s
         self.stepping.discard(rank)
 
     def remove(self, rank: int) -> None:

@@ -55,7 +55,8 @@ def _amounts(timing: m.Timing) -> tuple[float, ...]:
 
 
 def _register_problem(register: m.Register) -> str:
-    spec, data = register.spec, register.data
+    spec = register.spec
+    data = register.data
     if data.batch < 1 or data.examples < 0:
         return f"batches of {data.batch} of {data.examples} examples"
     indices = range(len(spec.optimizers))

@@ -18,7 +18,8 @@ class MissingData:
 
     def review(self, training: Training, can_wait: bool) -> list[Action]:
         """Keep the epoch open for the failed ranks, or record that their data is left out."""
-        dispatcher, out = training.epochs.dispatcher, list[Action]()
+        dispatcher = training.epochs.dispatcher
+        out = list[Action]()
         if dispatcher.examples:
             self.reasons.clear()
         for rank, reason in sorted(self.reasons.items()):

@@ -24,7 +24,8 @@ class DeadlockBreaker:
 
     def resolve(self) -> list[Action]:
         """Force updates until a worker can continue. Raise OptimizerError if workers disagree from the first step."""
-        updates, out = self.updates, list[Action]()
+        updates = self.updates
+        out = list[Action]()
         while waiting := _deadlocked(updates.rounds):
             if in_grace := [rounds for rounds in updates.rounds if rounds.state.in_grace]:  # no straggler can arrive
                 for rounds in in_grace:

@@ -41,7 +41,8 @@ class Preemption:
 
     def suspend_worker(self, rank: int, incarnation: int) -> list[Action]:
         """Request a checkpoint after which this worker leaves. A run that cannot do without it is suspended."""
-        run, checkpoints = self.run, self.run.checkpoints
+        run = self.run
+        checkpoints = self.run.checkpoints
         if not run.is_optional(rank):
             return self.suspend_run()
         if run.phase == "saving" or checkpoints.last is not None:
@@ -53,7 +54,8 @@ class Preemption:
 
     def request(self, member: Member) -> list[Action]:
         """Take a checkpoint while training continues, and then reply. If none can be taken, reply at once."""
-        run, checkpoints = self.run, self.run.checkpoints
+        run = self.run
+        checkpoints = self.run.checkpoints
         if not (checkpoints.is_enabled and self._is_training() and any(run.versions)):
             return [SendTo(member, m.CheckpointDone())]
         if checkpoints.last is not None:
@@ -63,7 +65,8 @@ class Preemption:
 
     def refuse(self, reason: str) -> list[Action]:
         """Turn automatic checkpoints off, and answer everyone who waits for one."""
-        run, checkpoints = self.run, self.run.checkpoints
+        run = self.run
+        checkpoints = self.run.checkpoints
         if checkpoints.automatic is None or checkpoints.is_refused:
             return []
         was_suspending = checkpoints.last == checkpoints.number
@@ -129,7 +132,8 @@ class Preemption:
 
     def _release(self, number: int, outcome: str, error: str) -> list[Action]:
         """Reply to the requests for checkpoints up to `number`, and dismiss the preempted workers with `error`."""
-        run, out = self.run, list[Action]()
+        run = self.run
+        out = list[Action]()
         for asker in [asker for asker, awaited in self._requests.items() if awaited <= number]:
             del self._requests[asker]
             out.append(SendTo(asker, m.CheckpointDone(outcome)))

@@ -76,7 +76,8 @@ class Shutdown:
         assert run.training is not None
         out = run.retire(rank, "finished") + run.training.backend.finish()
         out += self._dismiss(sorted(run.standby - {rank}), m.Goodbye(False, run.versions))
-        self.saver, run.phase = rank, "saving"
+        self.saver = rank
+        run.phase = "saving"
         if run.has_lost_rank_zero and run.failure is None and not run.interrupted:
             out.append(LogEvent("rank_zero_missing", {"text": RANK_ZERO_MISSING}))
         if overdue := run.checkpoints.overdue_warning(sum(run.versions), is_end=True):
@@ -97,7 +98,8 @@ class Shutdown:
             with contextlib.suppress(WorkerLost):  # A lost model is reported to the next worker that joins.
                 run.training.backend.leave(rank)
         run.standby.clear()
-        self.saver, run.phase = None, "running"
+        self.saver = None
+        run.phase = "running"
 
     def on_weights_saved(self, rank: int, incarnation: int) -> list[Action]:
         self.saver = None

@@ -92,7 +92,8 @@ class Startup:
             return []
         if run.on_failure == "continue" and (run.expected or run.registered):
             return self._start_without(rank)
-        self._failed[rank], self._short_since_s = reason, None
+        self._failed[rank] = reason
+        self._short_since_s = None
         self._left_out.discard(rank)
         self._expect_any_ranks()
         if not run.expected or not run.connected:
@@ -119,15 +120,18 @@ class Startup:
         requests = self._request_archive(first, has_shards=layout is not None)
         if run.initial.writer is not None:
             return requests
-        run.initial.layout, run.checkpoints.archived = layout, run.initial.archived
-        run.checkpoints.spec, run.checkpoints.shards = first.spec, 0 if layout is None else run.servers
+        run.initial.layout = layout
+        run.checkpoints.archived = run.initial.archived
+        run.checkpoints.spec = first.spec
+        run.checkpoints.shards = 0 if layout is None else run.servers
         run.training = self._create_training(first, complete, layout)
         if run.resumed is not None:
             check_resumed(run.resumed, first)
             run.training.resume(run.resumed)
         if layout is None:
             return self._start_training()
-        run.phase, self._awaited_shards = "setting up", set(range(run.servers))
+        run.phase = "setting up"
+        self._awaited_shards = set(range(run.servers))
         setup = m.SetUpShard(first.spec, run.servers, run.piece_bytes, has_archive=bool(run.initial.archived))
         busy = [sum(each.cores for each in run.registered.values() if i in each.near) for i in range(run.servers)]
         return [SendTo(("server", i), msgspec.structs.replace(setup, busy_cores=count)) for i, count in enumerate(busy)]
@@ -160,13 +164,17 @@ class Startup:
 
     def restart(self) -> list[Action]:
         """Start again with the remaining workers, after the provider of the initial weights has left."""
-        self.run.phase, self.run.training = "gathering", None
+        self.run.phase = "gathering"
+        self.run.training = None
         self._expect_any_ranks()
         return self.set_up_if_ready()
 
     def begin_phase(self) -> None:
         """Accept another model, optimizers and data than those of the training phase that has ended."""
-        self.provider, self._began_s, self._reference, self._digest = -1, None, {}, ""
+        self.provider = -1
+        self._began_s = None
+        self._reference = {}
+        self._digest = ""
         self.backend_choice = BackendChoice(self.run)
 
     def verify_weights(self, rank: int, message: m.WeightsDigest) -> None:
@@ -182,7 +190,8 @@ class Startup:
 
     def check_timeout(self, now_s: float) -> list[Action]:
         """Abort the run if expected workers do not connect in time. Connected ones may load data for much longer."""
-        run, wait_s = self.run, self.run.admission.wait_s
+        run = self.run
+        wait_s = self.run.admission.wait_s
         if self._began_s is None:
             self._began_s = self._all_connected_s = now_s
         if run.phase != "gathering" or not run.expected:
@@ -285,17 +294,20 @@ class Startup:
         return self._record_code() + self.run.review_missing() + self._admit(sorted(self.run.registered))
 
     def _record_code(self) -> list[Action]:
-        run, (first,) = self.run, self._reference.values()
+        run = self.run
+        (first,) = self._reference.values()
         if first.setup is None or run.training_phase:
             return []
         return [LogEvent("code", {"files": dict(first.setup.files.values())})]
 
     def _admit(self, ranks: Collection[int]) -> list[Action]:
         """Add registered workers to training, at the current versions."""
-        run, out = self.run, list[Action]()
+        run = self.run
+        out = list[Action]()
         assert run.training is not None
         for rank in ranks:
-            register, incarnation = run.registered[rank], run.membership.incarnations["worker", rank]
+            register = run.registered[rank]
+            incarnation = run.membership.incarnations["worker", rank]
             run.training.join(rank, incarnation, register)
             if not run.training.backend.has_model_for([rank]):
                 holder = min(run.training.backend.absent)
@@ -357,7 +369,8 @@ def check_same_model_and_data(registered: Mapping[int, m.Register], rank: int, m
             f"worker {first} has {registered[first].split or 'none'}",
             'give all workers the same `parallel`, or use via = "servers"',
         )
-    ours, theirs = registered[first].data, message.data
+    ours = registered[first].data
+    theirs = message.data
     if (ours.examples, ours.drop_last) != (theirs.examples, theirs.drop_last):
         raise DataError(
             f"worker {rank}'s loader has {theirs.examples} examples and drop_last={theirs.drop_last}, worker "

@@ -106,7 +106,8 @@ class RunState:
         if ranks <= self.named_loading:
             return []
         self.named_loading |= ranks
-        names, hours = ", ".join(map(str, sorted(ranks))), self.admission.loading_s / 3600
+        names = ", ".join(map(str, sorted(ranks)))
+        hours = self.admission.loading_s / 3600
         who = "the script" if self.is_pooled else f"worker {names}"
         return [notice(f"{who} is alive, but has not called prepare() yet. The run waits up to {hours:g} h")]
 
@@ -229,7 +230,9 @@ class RunState:
         """End the run with an error. An earlier `failure` takes precedence, because it is the root cause."""
         self.phase = "ended"
         if self.failure is not None:
-            error, what, fix = self.failure.error, self.failure.what, self.failure.fix
+            error = self.failure.error
+            what = self.failure.what
+            fix = self.failure.fix
         abort = m.Abort(error, what, fix)
         members = sorted(self.membership.seen_s.keys() | self.bystanders)
         return [*[SendTo(member, abort) for member in members], EndRun(error, what, fix)]

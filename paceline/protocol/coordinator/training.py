@@ -50,7 +50,8 @@ class Training:
         self._was_resumed = False
         self._deadlocks = DeadlockBreaker(updates)
         self._duplicates = DuplicateDataDetector()
-        self._weights, self._settings = WeightComparison(), SettingComparison()
+        self._weights = WeightComparison()
+        self._settings = SettingComparison()
         self._random_states = RandomStateComparison("worker")
         self._batch_sizes = BatchSizeComparison()
         self._joining: dict[int, int] = {}  # batch sizes of the workers that the backend has yet to admit
@@ -78,7 +79,8 @@ class Training:
         updates = self.updates
         if updates.layers.requested_s is None:
             return True
-        before, self._last_versions = self._last_versions, updates.versions
+        before = self._last_versions
+        self._last_versions = updates.versions
         return before != updates.versions or not updates.rounds[0].state.active_count
 
     def forget_layers(self, before_s: float) -> list[Action]:
@@ -101,7 +103,8 @@ class Training:
             self.updates.tuner.costs.links[rank] = register.link
 
     def _admit_joining(self) -> list[Action]:
-        updates, out = self.updates, list[Action]()
+        updates = self.updates
+        out = list[Action]()
         newcomers = {rank: updates.workers[rank] for rank in sorted(self._joining)}
         for rank, member in newcomers.items():
             self.progress.training.add(rank)
@@ -252,7 +255,8 @@ class Training:
         return member is not None and member.incarnation == key[1] and self.updates.rounds[key[2]].is_new(key)
 
     def _on_announce(self, key: Key, announce: m.Announce) -> list[Action]:
-        updates, out = self.updates, list[Action]()
+        updates = self.updates
+        out = list[Action]()
         if announce.step >= 0 and not updates.rounds[announce.optimizer_index].is_new(key):
             return []
         if not self.epochs.dispatcher.examples and self._duplicates.observe(key[0], announce, len(updates.workers)):
@@ -265,7 +269,8 @@ class Training:
 
     def resume(self, manifest: Manifest) -> None:
         """Restore a checkpoint before any worker joins. The data position follows once the workers are known."""
-        self._resumed, self.checkpoints.number = manifest, manifest.number + 1
+        self._resumed = manifest
+        self.checkpoints.number = manifest.number + 1
         for rounds, version in zip(self.updates.rounds, manifest.versions, strict=True):
             rounds.state.version = version
         self.backend.restore(manifest.versions)
@@ -309,7 +314,8 @@ class Training:
         return [*([DiscardCheckpoint(number, what)] if problem else []), *self._unblock_updates()]
 
     def _unblock_updates(self) -> list[Action]:
-        blocked, self._blocked = self._blocked, []
+        blocked = self._blocked
+        self._blocked = []
         return [action for entry in blocked for action in self.receive(*entry)]
 
     def _advance_checkpoint(self) -> list[Action]:
@@ -318,7 +324,8 @@ class Training:
         is_ready = self.checkpoints.is_ready(self.backend.checkpoint_writers(updates.workers))
         out = self.backend.halt(updates.workers) if is_ready else []
         if is_ready and self.backend.all_halted:
-            position, tuner = batches.position(self.epochs.dispatcher), updates.tuner
+            position = batches.position(self.epochs.dispatcher)
+            tuner = updates.tuner
             _, order = self.epochs.orders.get(position.epoch, (0, None))
             plan = tuner.plan if tuner and tuner.plan and tuner.plan.is_local else None
             save = self.checkpoints.start_saving(updates.versions, position, order, updates.last_optimizer, plan)

@@ -33,14 +33,16 @@ class TrainingPhases:
 
     def advance(self) -> list[Action]:
         """Let the workers pass a barrier that all have reached. Call it whenever a worker or a checkpoint ends."""
-        run, checkpoints = self.run, self.run.checkpoints
+        run = self.run
+        checkpoints = self.run.checkpoints
         checkpoints.is_paused = bool(run.ending)
         if run.training is None or run.phase != "running" or not run.ending:
             return []
         if run.expected or run.missing.reasons or run.registered.keys() - run.ending.keys():
             return []
         if run.training.updates.stopping:
-            ranks, run.ending = sorted(run.ending), {}
+            ranks = sorted(run.ending)
+            run.ending = {}
             return [notice(STOPPED), *broadcast(ranks, m.PhaseEnded(sum(run.versions), stop=True))]
         if waiting := sorted(rank for rank, status in run.ending.items() if status == "waiting"):
             run.ending.update(dict.fromkeys(waiting, "loading"))
@@ -50,15 +52,23 @@ class TrainingPhases:
         return self._begin_next()
 
     def _begin_next(self) -> list[Action]:
-        run, ranks, versions = self.run, sorted(self.run.ending), self.run.versions
+        run = self.run
+        ranks = sorted(self.run.ending)
+        versions = self.run.versions
         out: list[Action] = [SendTo(("server", index), m.ClearShard()) for index in range(run.servers)]
         for rank in sorted(run.standby):  # Their scripts have ended, and their weights are no longer the final ones.
             run.membership.seen_s.pop(("worker", rank), None)
             out.append(SendTo(("worker", rank), m.Goodbye(False, versions)))
             out.append(notice(f"worker {rank} returned before the next training phase; the others continue without it"))
         run.training_phase += 1
-        run.phase, run.training, run.resumed, run.initial = "gathering", None, None, InitialWeights()
-        run.expected, run.registered, run.standby, run.ending = set(ranks), {}, set(), {}
+        run.phase = "gathering"
+        run.training = None
+        run.resumed = None
+        run.initial = InitialWeights()
+        run.expected = set(ranks)
+        run.registered = {}
+        run.standby = set()
+        run.ending = {}
         run.checkpoints.begin_phase(run.training_phase)
         self.startup.begin_phase()
         out.append(LogEvent("training_stage", {"index": run.training_phase}))

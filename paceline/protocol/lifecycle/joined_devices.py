@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from paceline.errors import Interrupted, StopRequested, Suspended
 
-MAX_RESTARTS, RESTART_WINDOW_S = 3, 3600.0
+MAX_RESTARTS = 3
+RESTART_WINDOW_S = 3600.0
 """A device that is killed more often within this time probably lacks memory, and ends the command."""
 
 FAILURE_S = 60.0
@@ -30,7 +31,8 @@ class JoinedDevices:
     """Follows the processes of `count` devices until `exit_code` is set."""
 
     def __init__(self, count: int) -> None:
-        self._count, self._is_signalled = count, False
+        self._count = count
+        self._is_signalled = False
         self._codes: dict[int, int] = {}
         """By device, in the order of the exits."""
         self._restarted_s: list[list[float]] = [[] for _ in range(count)]

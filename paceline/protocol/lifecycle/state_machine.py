@@ -28,7 +28,8 @@ RESEND_S = 0.1
 UNWIND_S = 20.0
 """After SIGTERM, a script has this long to notice that its worker is out of the run."""
 
-SAVING, SKIP_HINT = "saving a checkpoint before stopping", "; press Ctrl-C again to skip it"
+SAVING = "saving a checkpoint before stopping"
+SKIP_HINT = "; press Ctrl-C again to skip it"
 
 State = Literal["running", "saving", "stopping", "ended"]
 
@@ -106,7 +107,8 @@ class Lifecycle:
     """
 
     def __init__(self, role: Role, saves: bool) -> None:
-        self.role, self.saves = role, saves
+        self.role = role
+        self.saves = saves
         self.state: State = "running"
         self.cause: Event | None = None
         self.is_preempted = self.is_peer_preempted = False
@@ -200,7 +202,8 @@ class Lifecycle:
             return self._enter("ended", self.cause, Action.LEAVE_OFFLINE)
         actions = []
         if now_s >= self._report_at_s:
-            self._report_at_s, self._has_reported = math.inf, True
+            self._report_at_s = math.inf
+            self._has_reported = True
             actions += [Action.PASS_ON_SIGTERM] if self.role in (Role.LAUNCHED, Role.FOLLOWER, *MACHINES) else []
         must_ask = (self._has_reported or self.is_peer_preempted) and not self._is_request_delivered
         if must_ask and now_s - self._asked_s >= RESEND_S:
@@ -214,7 +217,8 @@ class Lifecycle:
     def _ask_coordinator(self, seen: Situation, now_s: float) -> list[Action]:
         match self.role:
             case Role.LAUNCHER if self.state == "running":
-                self._asked_s, self._is_request_delivered = now_s, seen.is_training
+                self._asked_s = now_s
+                self._is_request_delivered = seen.is_training
                 return [Action.SUSPEND_RUN]
             case Role.CLUSTER:  # Rank 0 outlives its session, and then asks the servers' launcher.
                 self._asked_s = now_s
@@ -222,7 +226,8 @@ class Lifecycle:
             case Role.JOINED | Role.LEADING_MACHINE if seen.has_nothing_to_save:
                 return self._enter("ended", Event.SIGTERM, Action.EXIT)
             case Role.JOINED | Role.LEADING_MACHINE if seen.has_session:
-                self._asked_s, self._is_request_delivered = now_s, True
+                self._asked_s = now_s
+                self._is_request_delivered = True
                 return [Action.ASK_TO_LEAVE]
         return []
 
@@ -231,5 +236,6 @@ class Lifecycle:
         return self._enter("stopping", cause, action)
 
     def _enter(self, state: State, cause: Event | None, *actions: Action) -> list[Action]:
-        self.state, self.cause = state, cause
+        self.state = state
+        self.cause = cause
         return list(actions)

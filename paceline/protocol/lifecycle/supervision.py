@@ -159,7 +159,8 @@ class Supervision:
             self._children[member].reports.add(report)
         match report:
             case Report.TRAINING | Report.NOT_TRAINING:
-                self.has_begun, self._is_training = True, report is Report.TRAINING
+                self.has_begun = True
+                self._is_training = report is Report.TRAINING
             case Report.PREEMPTED:
                 return self.on_event(Event.PEER_SIGTERM, now_s)
             case Report.CHECKPOINT_DONE:
@@ -168,7 +169,9 @@ class Supervision:
 
     def on_exit(self, member: Member, code: int, has_crashed: bool, now_s: float) -> list[Command]:
         """Replace a crashed worker, or give the other children a deadline if the run cannot go on."""
-        settings, child, (role, index) = self._settings, self._children.pop(member), member
+        settings = self._settings
+        child = self._children.pop(member)
+        role, index = member
         commands = self.on_event(Event.CHECKPOINT_DONE, now_s) if member == self._coordinator else []
         if role == "server" and code == 0:
             commands.append(CloseListeners())
@@ -188,7 +191,8 @@ class Supervision:
         """Stop without a new checkpoint, which would need that local program. Its error becomes the outcome."""
         if not self.is_running:
             return []
-        self._program_error, self._exit_by_s = error, min(self._exit_by_s, now_s + GRACE_S)
+        self._program_error = error
+        self._exit_by_s = min(self._exit_by_s, now_s + GRACE_S)
         return [self._carry_out(each, now_s) for each in self.lifecycle.handle(Event.STOP_CALL, Situation(), now_s)]
 
     def tick(self, now_s: float, active_s: float = -math.inf) -> list[Command]:
@@ -258,7 +262,8 @@ class Supervision:
         if max(self._restarts, self._new_starts) > MAX_RESTARTS or self._changes > MAX_CHANGES:
             return False
         self._children.clear()
-        self._checkpoint, self._exit_by_s = checkpoint, math.inf
+        self._checkpoint = checkpoint
+        self._exit_by_s = math.inf
         self.has_begun = self._is_training = False
         return True
 

@@ -125,7 +125,8 @@ def step(state: Membership, event: Event) -> list[Action]:
                 del state.seen_s[member]
                 return [Departed(member, incarnation, reason)]
         case Tick(now_s, lone, patience_s):
-            before, state.ticked_s = state.ticked_s, now_s
+            before = state.ticked_s
+            state.ticked_s = now_s
             if before is None or now_s - before > state.lease_s / 2:
                 state.seen_s = dict.fromkeys(state.seen_s, now_s)
             limit_s = {lone: max(state.lease_s, patience_s)}

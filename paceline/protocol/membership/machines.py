@@ -93,7 +93,8 @@ def in_device_order[M: PoolMember](machines: list[M]) -> list[M]:
 
 def _by_host[M: PoolMember](machines: list[M]) -> list[M]:
     """Make neighbours of the machines of each host, and of each join. The first machine's come first."""
-    hosts, joins = [each.hello.host for each in machines], [each.join for each in machines]
+    hosts = [each.hello.host for each in machines]
+    joins = [each.join for each in machines]
     return sorted(machines, key=lambda each: (hosts.index(each.hello.host), joins.index(each.join), each.device_index))
 
 
@@ -159,20 +160,25 @@ class MachinePool[M: PoolMember]:
         self.members[machine.hello.machine] = machine
 
     def reconnect(self, machine: M, now_s: float) -> None:
-        machine.is_connected, machine.is_silent, machine.since_s = True, False, now_s
+        machine.is_connected = True
+        machine.is_silent = False
+        machine.since_s = now_s
 
     def disconnect(self, machine: M, now_s: float, holds_model: bool = False) -> None:
         """Keep the machine's place, unless it has none or its whole worker has left.
 
         A worker that alone `holds_model` keeps its places even then, because no other could continue without a restart.
         """
-        machine.is_connected, machine.since_s = False, now_s
+        machine.is_connected = False
+        machine.since_s = now_s
         if not holds_model and all(each.has_left or each.is_idle for each in machine.group):
             self.remove(machine.group or [machine])
 
     def form(self, group: list[M]) -> None:
         for machine in group:
-            machine.group, machine.is_idle, machine.is_spare = group, False, False
+            machine.group = group
+            machine.is_idle = False
+            machine.is_spare = False
 
     def remove(self, machines: list[M]) -> None:
         for machine in machines:
@@ -275,7 +281,8 @@ class MachinePool[M: PoolMember]:
 
     def status(self) -> Status | None:
         """Return what the run's machines wait for, or None if all have a place and are present."""
-        groups, free = self.groups, self._free
+        groups = self.groups
+        free = self._free
         if blocked := [group for group in groups if any(each.is_awaited for each in group)]:
             # A worker whose leader is gone loses its lease, so the other workers do not wait for it.
             holds_others = self.is_synchronous and any(group[0].is_connected for group in blocked)

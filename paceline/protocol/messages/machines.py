@@ -9,7 +9,8 @@ from paceline.utils.records import Record
 SERVER = -1
 """Stands for server 0 where a machine's rank is expected."""
 
-TUNNEL, FILES = "tunnel", "files"
+TUNNEL = "tunnel"
+FILES = "files"
 """The topics between a machine and server 0: the leader's connection to the coordinator, and checkpoint files."""
 
 IDLE = "idle"

@@ -39,17 +39,20 @@ class StepReports:
         self, optimizer_index: int, step: int, weight: float, grants: tuple[int, ...], examples: float | None = None
     ) -> Coroutine[None]:
         """Report a step, and return once the optimizer may make it. A step without weight is no update."""
-        version, is_update = self.versions[optimizer_index], weight > 0
+        version = self.versions[optimizer_index]
+        is_update = weight > 0
         yield Send(
             m.Announce(
                 step, version, weight, grants, (), pushed=is_update, optimizer_index=optimizer_index, examples=examples
             )
         )
-        self._unconfirmed, self._updates = self._unconfirmed + 1, self._updates + is_update
+        self._unconfirmed += 1
+        self._updates += is_update
         is_saved = self.has_captured or (self.saves_every and self._updates % self.saves_every == 0)
         needs_receipt = is_saved or self.protocol.has_asked_to_stop or not is_update or not self.runs_ahead
         # After a capture, even a stopped leader waits. It would otherwise capture again, over the files being saved.
-        must_wait, self.has_captured = self.has_captured, False
+        must_wait = self.has_captured
+        self.has_captured = False
         while (receipt := self.protocol.poll((m.Release,))) is not None:
             self.on_release(receipt)
         while self._unconfirmed > (0 if needs_receipt else MAX_UNCONFIRMED) and (must_wait or not self.is_stopped):
@@ -59,7 +62,8 @@ class StepReports:
     def on_release(self, release: m.Release) -> None:
         """Take the run's versions on admission, or count a receipt."""
         if release.step < 0:
-            self.versions, self._unconfirmed = list(release.versions), 0
+            self.versions = list(release.versions)
+            self._unconfirmed = 0
         else:
             self._unconfirmed -= 1
             self.is_stopped |= release.stop

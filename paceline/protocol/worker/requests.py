@@ -172,7 +172,9 @@ class WorkerProtocol:
 
     def mirror(self, incarnation: int, stopped: bool, is_run_stopped: bool, last_revoked: int) -> None:
         """Take the leader's `status` on another rank of a split worker."""
-        self.incarnation, self.stopped, self._last_revoked = incarnation, stopped, last_revoked
+        self.incarnation = incarnation
+        self.stopped = stopped
+        self._last_revoked = last_revoked
         self.is_run_stopped = is_run_stopped
 
     # Rejoining --------------------------------------------------------------------------------------------------------
@@ -242,7 +244,8 @@ class WorkerProtocol:
     def return_batches(self, grants: tuple[int, ...]) -> Coroutine[None]:
         """Return these batches and the prefetched ones when the loop exits early. They are assigned next."""
         since = self._last_used if self._requested else None
-        self._stale_replies, self._requested = self._stale_replies + self._requested, 0
+        self._stale_replies += self._requested
+        self._requested = 0
         if grants or since is not None:
             yield Send(m.ReturnBatches(grants, since=since))
 
@@ -282,7 +285,9 @@ class WorkerProtocol:
 
     def begin_phase(self) -> None:
         """Forget the backend and the batches of the phase that has ended. The next numbers its batches anew."""
-        self.training_phase, self.weights, self._ordered = self.training_phase + 1, WeightSync(), None
+        self.training_phase += 1
+        self.weights = WeightSync()
+        self._ordered = None
         self._requested = self._stale_replies = 0
         self._last_used = self._last_assigned = self._last_revoked = -1
         self._inbox.clear()

@@ -115,7 +115,8 @@ class ServerProtocol(WeightSync):
         digest = yield HashWeights()  # A late joiner hashes too, to recognise later rewrites of its weights.
         if digest and not any(release.versions):
             yield Send(m.WeightsDigest(digest))
-        self._worker.stopped, self._is_torn = release.stop, False
+        self._worker.stopped = release.stop
+        self._is_torn = False
         self._entered = self._worker.incarnation, release
         return release
 

@@ -115,7 +115,8 @@ def run(
     _announce(spec)
     job = spec.to_job()
     script = script or parse(job.script)
-    sys.path[:], sys.argv[:] = script.search_path(sys.path), [script.file, *(rest or job.argv)]
+    sys.path[:] = script.search_path(sys.path)
+    sys.argv[:] = [script.file, *(rest or job.argv)]
     interrupts = Interrupts()
     try:
         joining.joined.run(lambda: load(script), interrupts)

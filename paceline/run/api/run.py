@@ -177,7 +177,9 @@ def join_if_command(
 
 def _supervise(assignment: Assignment, count: int) -> None:
     """Pass on the copies' output and this process's signals. Raise the error of the first copy that fails."""
-    events, merged, ready = signals.EventQueue[int](), MergedErrors(), detach.ReadySignal()
+    events = signals.EventQueue[int]()
+    merged = MergedErrors()
+    ready = detach.ReadySignal()
     run = _run_in_this_folder(assignment)
 
     with (

@@ -142,7 +142,8 @@ def join_instructions(launcher: BaseLauncher, shows_invitation: bool) -> str:
     command = "paceline join" if job.command else f"paceline join {file}:{script.name or 'train'}"
     place = "a copy of this folder" if job.command else "the script's folder"
     if job.offer_project and (job.script or job.command):
-        command, place = "paceline join --fetch", "any folder"
+        command = "paceline join --fetch"
+        place = "any folder"
     if shows_invitation:
         invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
         how = f"run this in {place}:\n\n    {VARIABLE}={invited} {command}\n"

@@ -7,6 +7,7 @@ from paceline.run.api.join import join
 
 if __name__ == "__main__":
     script = parse(sys.argv[1])
-    sys.path[:], sys.argv[:2] = script.search_path(sys.path), [script.file]
+    sys.path[:] = script.search_path(sys.path)
+    sys.argv[:2] = [script.file]
     with join() as worker:
         load(script)(worker)

@@ -137,7 +137,8 @@ def compare_methods(
     outer = make_folder(first, time.strftime("compare-%Y%m%d-%H%M%S"))
     for part in ("events", "log"):
         (outer / part).rmdir()
-    exit_code, began_s = 0, time.monotonic()
+    exit_code = 0
+    began_s = time.monotonic()
     runs = list(_runs(methods, seeds, outer))
     for number, (label, name, job) in enumerate(runs):
         if baseline and label == BASELINE_LABEL:
@@ -194,13 +195,15 @@ def baseline_job(job: Job, reference: Path) -> tuple[Job, bool]:
     batch_size = sum(sizes) if len(sizes) >= job.workers and all(sizes) else 0
     accumulate = job.accumulate
     if accumulate > 1 and batch_size % job.workers == 0:
-        batch_size, accumulate = batch_size // job.workers, accumulate * job.workers
+        batch_size = batch_size // job.workers
+        accumulate = accumulate * job.workers
     defaults = Job()
     settings = presets.PLAIN | {key: getattr(defaults, key) for key in BASELINE_RESET}
     if job.machines > 1:  # One machine runs the model whole.
         settings["parallel"] = {"blocks": job.parallel.blocks}
     first = reference / "events" / "worker-0.jsonl"
-    model, start = last(first, ev.Model), last(first, ev.Start)
+    model = last(first, ev.Model)
+    start = last(first, ev.Start)
     if not (model and model.spec.get("tables")):  # sparse tables exist only on servers
         settings |= {"via": "allreduce", "overlap": "none"}  # The optimizer steps in place, and nothing is sent.
     if (job.network or job.link_bits_per_s) and start:  # each worker stood for a whole machine

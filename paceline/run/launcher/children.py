@@ -69,8 +69,13 @@ class Children:
     ) -> None:
         self.ended: list[LaunchedProcess] = []
         self._supervisor = Supervisor[LaunchedProcess, Child](self._show)
-        self._job, self._common, self._listeners, self._host_of = job, common, listeners, host_of
-        self._supervision, self._progress, self._log = supervision, progress, log
+        self._job = job
+        self._common = common
+        self._listeners = listeners
+        self._host_of = host_of
+        self._supervision = supervision
+        self._progress = progress
+        self._log = log
         self._fork_servers: dict[str, list[ForkServer]] = {"worker": [], "server": []}
         """Each role's fork servers, best first."""
         self._probes: dict[LaunchedProcess, transport.WorkProbe] = {}
@@ -108,7 +113,8 @@ class Children:
 
     def poll(self, handle_signals: Callable[[], None], other_bars: dict[str, Sequence[str]]) -> None:
         """Show output for a moment, and pass on what has happened. Signals come first, because they explain exits."""
-        supervision, ended = self._supervision, self._collect_exits(POLL_S)
+        supervision = self._supervision
+        ended = self._collect_exits(POLL_S)
         for process in (*self.alive, *ended):
             for report in process.take_reports():
                 member = _member(process) if process.leader is None else None

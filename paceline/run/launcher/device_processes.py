@@ -89,14 +89,17 @@ def run_devices(count: int, environment: Mapping[str, str]) -> NoReturn:
 
 class _Processes:
     def __init__(self, count: int, environment: Mapping[str, str], folder: str) -> None:
-        join, stdout = secrets.token_hex(8), os.dup(1)
+        join = secrets.token_hex(8)
+        stdout = os.dup(1)
         self._specs = [DeviceProcess(m.OfferedDevice(join, index, count), folder, stdout) for index in range(count)]
-        self._environment, self._folder = {**environment, **hash_seed_variables()}, folder
+        self._environment = {**environment, **hash_seed_variables()}
+        self._folder = folder
         self._decisions = JoinedDevices(count)
         self._supervisor = Supervisor[int, Child](MergedErrors().show)
 
     def run(self) -> int:
-        events, decisions = signals.EventQueue[int](), self._decisions
+        events = signals.EventQueue[int]()
+        decisions = self._decisions
         with events.listening(signal.SIGINT, signal.SIGINT), events.listening(signal.SIGTERM, signal.SIGTERM):
             for device in range(len(self._specs)):
                 self._start(device)
@@ -115,7 +118,8 @@ class _Processes:
         self._supervisor.add(device, repeat_command(environment, [spec.stdout], Output()))
 
     def _on_exit(self, device: int, code: int) -> None:
-        was_leaving, commands = self._decisions.is_leaving, self._decisions.on_exit(device, code, time.monotonic())
+        was_leaving = self._decisions.is_leaving
+        commands = self._decisions.on_exit(device, code, time.monotonic())
         if code < 0 and -code != signal.SIGINT and not was_leaving:
             then = "starting it again" if Restart(device) in commands else "check this host's memory, and join again"
             logger.warning("the process of device %d was killed by signal %d; %s", device, -code, then)

@@ -15,7 +15,8 @@ from paceline.supervisor.lifeline import die_with_parent
 from paceline.supervisor.output import Output
 from paceline.supervisor.supervisor import Supervisor
 
-EXIT_S, EXIT_AFTER_FAILURE_S = 30.0, 1.0
+EXIT_S = 30.0
+EXIT_AFTER_FAILURE_S = 1.0
 """The leader waits this long for its followers to exit, and then kills them."""
 
 
@@ -46,7 +47,9 @@ class FollowerProcesses:
 
     def __init__(self, invited: str, environment: Mapping[str, str], inherited: Sequence[int] = ()) -> None:
         self._inherited = inherited
-        self._invited, self._environment, self._owner = invited, environment, os.getpid()
+        self._invited = invited
+        self._environment = environment
+        self._owner = os.getpid()
         self._supervisor = Supervisor[int, Child]()
 
     def start(self, key: str, group: RankGroup) -> Callable[[], None]:

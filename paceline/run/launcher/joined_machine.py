@@ -39,12 +39,14 @@ def join_machine(
         RestartRequired: The run is restarting. Repeat the handshake that returned `welcome`.
         PacelineError: The run is unreachable, full or over.
     """
-    run, job = Invitation.read(invited), jobs.job(**welcome.job)
+    run = Invitation.read(invited)
+    job = jobs.job(**welcome.job)
     joined_status.is_pooled = job.is_pooled
     own_folder = options.stages / welcome.run
     configure_process(job.threads)
     device, sockets = (process.device, process.folder) if process else (None, "")
-    stages, is_writer = stored_stages(own_folder), options.is_writer
+    stages = stored_stages(own_folder)
+    is_writer = options.is_writer
     group = MachineGroup(job, run.address, run.token, stages, device=device, socket_folder=sockets, is_writer=is_writer)
     lifecycle = LifecycleDriver(Role.MACHINE, any(job.saves))
     lifecycle.attach_group(group)
@@ -79,7 +81,8 @@ def join_machine(
 
 
 def _mention_unused_devices(group: MachineGroup) -> None:
-    roster, visible = group.links.roster, count_devices()
+    roster = group.links.roster
+    visible = count_devices()
     assert roster is not None
     if not roster.local_rank and (used := roster.hosts.count(roster.hosts[roster.rank])) < visible:
         fix = f"serve with --machines {len(roster.hosts) + visible - used}, and join once with --devices all"

@@ -45,7 +45,8 @@ def join_program() -> Joined:
     preparation.until_joined.close()
     if file_calls.current is not None:
         file_calls.current.on_joining()
-    random_states, print_error = rng_state.states(), sys.excepthook
+    random_states = rng_state.states()
+    print_error = sys.excepthook
     joining = _ProgramJoin(channel)
     worker = begin(
         joining.joined, on_exit_error=joining.exit_with, interrupts=joining.interrupts, is_harmless=joining.is_harmless
@@ -100,10 +101,13 @@ class _ProgramJoin(RestartableJoin):
     """Tells the supervisor how the process ends, unless it restarts."""
 
     def __init__(self, channel: Channel) -> None:
-        self._channel, self.interrupts = channel, Interrupts()
+        self._channel = channel
+        self.interrupts = Interrupts()
         self.worker: Joined | None = None
-        given, options = channel.assignment, channel.assignment.options
-        machine, rank = MachineOptions.parse(options.get("memory"), options.get("stage_folder", "")), -1
+        given = channel.assignment
+        options = channel.assignment.options
+        machine = MachineOptions.parse(options.get("memory"), options.get("stage_folder", ""))
+        rank = -1
         if given.job["machines"] > 1:
             machine = MachineOptions(machine.memory_bytes, machine.stage_folder, is_writer=given.is_writer)
         else:

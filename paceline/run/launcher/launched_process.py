@@ -92,7 +92,8 @@ class LaunchedProcess:
     def take_reports(self) -> list[Report]:
         """Return the reports since the last call, in order."""
         self.read_reports()
-        reports, self._new_reports = self._new_reports, []
+        reports = self._new_reports
+        self._new_reports = []
         return reports
 
     def terminate(self) -> None:

@@ -149,7 +149,9 @@ class Launcher(BaseLauncher):
             raise
 
     def _run(self) -> Run:
-        began_s, stolen, is_served = time.monotonic(), StealCounter(), not self._local_workers
+        began_s = time.monotonic()
+        stolen = StealCounter()
+        is_served = not self._local_workers
         project = offer.prepare(self.job, self._resume)
         with (
             hosts_of(self.job, self.say) as self._hosts,
@@ -159,7 +161,9 @@ class Launcher(BaseLauncher):
             stop_request.accepting(self.folder),
             tracking(self.job.log_with, self.folder / "job.toml"),
         ):
-            folder, self._addresses, self._sockets = self.folder, addresses, listeners
+            folder = self.folder
+            self._addresses = addresses
+            self._sockets = listeners
             if needs_torch_at_start(self.job):
                 ensure_fork_server()
             forget_handover(folder)  # A launcher that was killed has left its own.
@@ -168,7 +172,8 @@ class Launcher(BaseLauncher):
                 way = "interfaces" if self._hosts.places else "connections"
                 self._log.write("hosts", network=f"{self.job.network}, by {way}")
                 self._log.flush()
-            status, error = "failed", None
+            status = "failed"
+            error = None
             display = MachinesProgress if self.job.is_pooled else Progress
             self._progress = display(folder, self._console, self._stderr.catch_up)
             self._supervision = Supervision(settings_of(self.job), int(Path(checkpoint).name) if checkpoint else -1)
@@ -182,7 +187,8 @@ class Launcher(BaseLauncher):
                 error = self._outcome()
                 status = final_status(error)
             except KeyboardInterrupt as interrupted:
-                status, error = "interrupted", interrupted
+                status = "interrupted"
+                error = interrupted
             finally:
                 self._withdraw_invitation()
                 self._children.stop()
@@ -275,7 +281,8 @@ class Launcher(BaseLauncher):
     def _await_programs(self) -> None:
         """Let the programs end after the servers."""
         assert self.programs is not None
-        supervision, has_failed = self._supervision, self._children_error() is not None
+        supervision = self._supervision
+        has_failed = self._children_error() is not None
         self._children.carry_out([CloseListeners()])
         while supervision.lifecycle.state != "ended":
             with contextlib.suppress(signals.Blocked):

@@ -42,7 +42,8 @@ class LocalPrograms:
         self.copies: Copies | None = None
         self.check: CheckPlan | None = None
         self.output = ""
-        self.count, self._options = count, dict(options)
+        self.count = count
+        self._options = dict(options)
         self._screens = defaultdict[int, Screen](Screen)
         self._cleanup = contextlib.ExitStack()
         self._exit_by_s: float | None = None

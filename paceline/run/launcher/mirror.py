@@ -39,7 +39,8 @@ class Mirror:
     """Copies each new checkpoint in a background thread. A slow link skips some. A failure never stops training."""
 
     def __init__(self, folder: str, invited: Invitation) -> None:
-        self._folder, self._invited = Path(folder).absolute(), invited
+        self._folder = Path(folder).absolute()
+        self._invited = invited
         self._has = m.NextCheckpoint()
         self._logs_session = ""
         """The server process whose event logs are here. A restart truncates them."""
@@ -115,7 +116,8 @@ class Mirror:
 
     def _copy(self, sock: socket.socket, offer: m.CheckpointOffer) -> None:
         """Fetch the offer's files, and commit its checkpoint last. Raises OSError, SaveError or the link's errors."""
-        folder, is_first = self._folder, not checkpoint_folder.committed(self._folder)
+        folder = self._folder
+        is_first = not checkpoint_folder.committed(self._folder)
         for name in "events", "log", "cuts":
             (folder / name).mkdir(exist_ok=True)
         incoming = folder / "cuts" / INCOMING

@@ -65,7 +65,9 @@ class RestartableJoin:
         origin: tuple[dict[str, str], str] | None = None,
         is_quiet: bool = False,
     ) -> None:
-        self._options, self._mirror, self._is_quiet = options, mirror, is_quiet
+        self._options = options
+        self._mirror = mirror
+        self._is_quiet = is_quiet
         self._ignores_launcher = origin is not None
         self._ready = detach.ReadySignal()
         wait_s = float(os.environ.pop(REJOINING, 0))
@@ -128,7 +130,8 @@ class RestartableJoin:
             link.close()
             return welcome
 
-        run, backoff = invitation.Invitation.read(self._invitation), None
+        run = invitation.Invitation.read(self._invitation)
+        backoff = None
         while True:
             welcome = _retry(ask, wait_s)
             self._ready.send()

@@ -59,7 +59,8 @@ def launch_debug(train: Callable[[Any], Any] | str, job: Job, resume: Path | Non
     """Run one worker in the calling thread, so that breakpoints and exceptions behave as in a plain script."""
     if isinstance(train, str):
         script = parse(train)
-        sys.path[:], sys.argv[:] = script.search_path(sys.path), [script.file, *job.argv]
+        sys.path[:] = script.search_path(sys.path)
+        sys.argv[:] = [script.file, *job.argv]
         train = load(script)
     check(train)
     if job.workers > 1:

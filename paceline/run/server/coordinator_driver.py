@@ -210,7 +210,8 @@ class CoordinatorDriver:
         self._outbox.setdefault(link, []).append(message)
 
     def _send_all(self) -> None:
-        outbox, self._outbox = self._outbox, {}
+        outbox = self._outbox
+        self._outbox = {}
         own = outbox.pop(None, [])
         for link, messages in outbox.items():
             if link is not None:

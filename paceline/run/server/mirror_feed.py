@@ -36,7 +36,10 @@ class MirrorFeed:
     def __init__(
         self, folder: Path, session: str, saves: bool, report: Callable[[events.CheckpointEvent], object]
     ) -> None:
-        self._folder, self._session, self._saves, self._report = folder, session, saves, report
+        self._folder = folder
+        self._session = session
+        self._saves = saves
+        self._report = report
         self._mirrors: dict[int, _MirrorConnection] = {}
         # A later verdict ends this server, which may still offer a checkpoint that it has found suspect.
         self._verdicts = tuple(failed_checks.read_verdicts(folder))

@@ -86,7 +86,8 @@ class Peer:
         link = self.lanes[0]
         for chunk in chunks:
             version = versions[chunk.optimizer_index]
-            lane, revision = self.lanes[chunk.index % len(self.lanes)], store.memory.revisions[chunk.index]
+            lane = self.lanes[chunk.index % len(self.lanes)]
+            revision = store.memory.revisions[chunk.index]
             is_held = self.revisions.pop(chunk.index, None) == revision
             if not slots.covers(chunk):  # frozen parameters and buffers, which are sent only after a change
                 self.revisions[chunk.index] = revision

@@ -43,8 +43,13 @@ class Reception:
         log: EventLog,
     ) -> None:
         self.will_restart = False
-        self._job, self._session, self._folder, self._addresses = job, session, folder, tuple(addresses)
-        self._coordinator, self._links, self._log = coordinator, links, log
+        self._job = job
+        self._session = session
+        self._folder = folder
+        self._addresses = tuple(addresses)
+        self._coordinator = coordinator
+        self._links = links
+        self._log = log
         self._origins = {slot.worker: slot.origin for slot in replay(folder / "events" / "server-0.jsonl", Slot)}
         """Where each rank last ran, also before a resume. Its own data and the files that it saved are there."""
         self._local_ranks = LocalRanks(transport.host(), launched * job.parallel.ranks)
@@ -93,7 +98,8 @@ class Reception:
         )
 
     def _record_origin(self, rank: int, hello: m.Hello, has_trained: bool) -> None:
-        earlier, self._origins[rank] = self._origins.get(rank, hello.origin), hello.origin
+        earlier = self._origins.get(rank, hello.origin)
+        self._origins[rank] = hello.origin
         self._log.write("slot", worker=rank, origin=hello.origin)
         if rank == 0 and hello.index < 0 and has_trained and earlier != hello.origin:
             first = "machine 0" if self._job.is_pooled else "rank 0"

@@ -42,7 +42,8 @@ from paceline.workers.servers.weight_deltas import DeltaEncoder
 
 logger = logging.getLogger(__name__)
 
-MAX_STATES, STATE_BYTES = 16, 1 << 20
+MAX_STATES = 16
+STATE_BYTES = 1 << 20
 """Limits the optimizer state sent with an edited chunk: a multiple of the chunk's size, plus a constant."""
 
 
@@ -380,7 +381,8 @@ class ShardDriver:
 
     def _continue_update(self, updating: ActiveUpdate) -> None:
         """Update the next chunks and send them at once."""
-        order, chunks = updating.order, self._loop.run_blocking(next, updating.chunks, None)
+        order = updating.order
+        chunks = self._loop.run_blocking(next, updating.chunks, None)
         if chunks is not None:
             self._send(updating.recipients, {order.optimizer_index: order.version}, chunks)
             return

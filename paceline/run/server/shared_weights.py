@@ -32,7 +32,8 @@ class SharedWeights:
             try:
                 self.segments.append(Segment.create(self._nbytes, reserve=slot == 0))
             except AddressError as error:
-                self.problem, self._shared = str(error), False
+                self.problem = str(error)
+                self._shared = False
         if slot >= len(self.segments) or chunk.nbytes == 0:
             return torch.zeros(block_numel(chunk), dtype=dtype, device="cpu")
         self._made[chunk.index] = slot + 1

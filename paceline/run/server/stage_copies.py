@@ -27,7 +27,9 @@ class StageCopies:
     def __init__(
         self, owner: FolderOwner, resumed: Checkpoint | None, report: Callable[[events.CheckpointEvent], object]
     ) -> None:
-        self._owner, self._resumed, self._report = owner, resumed, report
+        self._owner = owner
+        self._resumed = resumed
+        self._report = report
         self._machines: Sequence[Post] = ()
 
     def attach(self, machines: Sequence[Post]) -> None:

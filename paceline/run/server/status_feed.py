@@ -25,8 +25,11 @@ class StatusFeed:
         links: Mapping[Member, Link],
         log: EventLog,
     ) -> None:
-        self._coordinator, self._reception, self._hub = coordinator, reception, hub
-        self._links, self._log = links, log
+        self._coordinator = coordinator
+        self._reception = reception
+        self._hub = hub
+        self._links = links
+        self._log = log
         self._logged: Status | None = None
         self._sent: dict[Link, Status] = {}
 
@@ -42,7 +45,8 @@ class StatusFeed:
             self._logged = status
             self._log.write("status", state=status.state, detail=status.detail)
             self._log.flush()
-        before, self._sent = self._sent, self._audience(status)
+        before = self._sent
+        self._sent = self._audience(status)
         for link, own in self._sent.items():
             if own != before.get(link):
                 link.send(m.RunStatus(own.state, own.detail))

@@ -66,7 +66,8 @@ def main(control: socket.socket) -> int:
     lifecycle.on_script_end = functools.partial(report, Report.SCRIPT_ENDED)
     lifecycle.listen(signals.SIGTERM)
     os.chdir(spec.cwd)
-    sys.path[:], sys.argv[:] = spec.sys_path, map(os.fsdecode, spec.argv)
+    sys.path[:] = spec.sys_path
+    sys.argv[:] = map(os.fsdecode, spec.argv)
     if spec.role == "server":  # An optimizer step would otherwise open a CUDA context on the first GPU.
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     if needs_torch_at_start(spec.to_job()):

@@ -63,12 +63,14 @@ class LifecycleDriver:
         self._group: MachineGroup | None = None
         self._events: signals.EventQueue[Event | Callable[[], object]] = signals.EventQueue()
         self._handlers = contextlib.ExitStack()
-        self._started, self._owner = threading.Lock(), os.getpid()
+        self._started = threading.Lock()
+        self._owner = os.getpid()
         self._is_idle = self._is_in_script = self._has_script_ended = self._must_raise = self._is_closed = False
 
     def attach_session(self, client: Client) -> None:
         """Act through the worker's connection, which has started."""
-        self._client, self._interrupts = client, client.interrupts
+        self._client = client
+        self._interrupts = client.interrupts
         if self.decisions.role is Role.LEADING_MACHINE and self.decisions.state == "stopping":
             self._interrupts.receive()
 
@@ -77,8 +79,10 @@ class LifecycleDriver:
 
     def attach_group(self, group: MachineGroup) -> None:
         """Share signals with the worker's other machines."""
-        self._group, self.pass_on_sigterm = group, functools.partial(group.pass_on, Event.PEER_SIGTERM)
-        group.on_peer_signal, group.idling = self._on_peer_signal, self._idling
+        self._group = group
+        self.pass_on_sigterm = functools.partial(group.pass_on, Event.PEER_SIGTERM)
+        group.on_peer_signal = self._on_peer_signal
+        group.idling = self._idling
         group.is_preempted = lambda: self.decisions.is_preempted
 
     def listen(self, number: int) -> None:
@@ -96,7 +100,8 @@ class LifecycleDriver:
                 try:
                     yield
                 finally:
-                    self._is_in_script, self._has_script_ended = False, True
+                    self._is_in_script = False
+                    self._has_script_ended = True
         finally:
             self._catch_up()
             self.on_script_end()
@@ -176,7 +181,8 @@ class LifecycleDriver:
             if callable(event):
                 event()
                 continue
-            tick_s, client = RESEND_S, self._client
+            tick_s = RESEND_S
+            client = self._client
             for action in self.decisions.handle(event, self._situation(client), time.monotonic()):
                 try:
                     self._carry_out(action, client)
@@ -214,7 +220,8 @@ class LifecycleDriver:
             case Action.END_AT_ONCE:
                 self._must_raise = True
             case Action.SUSPEND_RUN if self.suspend_servers is not None:
-                suspend, self.suspend_servers = self.suspend_servers, None
+                suspend = self.suspend_servers
+                self.suspend_servers = None
                 suspend()
             case Action.SUSPEND_RUN if client is not None:
                 client.suspend()

@@ -44,7 +44,8 @@ def run_server(
     if spec.host:
         server.load_log.interface = namespaces.TrafficCounter()
     if interrupts is not None:
-        interrupts.on_first, interrupts.on_suspend = server.interrupt, server.suspend
+        interrupts.on_first = server.interrupt
+        interrupts.on_suspend = server.suspend
         interrupts.request_checkpoint = server.request_checkpoint
         if interrupts.was_received:
             interrupts.on_first()

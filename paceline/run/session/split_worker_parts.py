@@ -32,7 +32,8 @@ class SplitWorkerParts(WorkerParts):
     _exchange_class = SplitExchange
 
     def __init__(self, mesh: RankMesh, log: EventLog) -> None:
-        self._mesh, self._log = mesh, log
+        self._mesh = mesh
+        self._log = log
 
     def client(self, *args: Any) -> Client:
         client = SplitClient(self._mesh, *args)

@@ -78,7 +78,8 @@ class Session:
         mesh: RankMesh | None = None,
         lifecycle: LifecycleDriver | None = None,
     ) -> None:
-        job, rank = spec.to_job(), spec.index
+        job = spec.to_job()
+        rank = spec.index
         log.write(
             "start",
             rank=rank,
@@ -90,7 +91,8 @@ class Session:
         )
         self.is_guest = is_guest
         self.interrupts = interrupts
-        self._job, self._log = job, log
+        self._job = job
+        self._log = log
         self._is_restart = spec.is_restart
         self._folder = folder
         self._threads = 0 if link is None else spec.threads
@@ -101,7 +103,8 @@ class Session:
         self._name = f"machine {spec.rank}" if job.is_pooled else f"worker {rank}"
         if job.is_pooled and not spec.leader:
             self._output = f"the output of {self._name}"
-        self._meter, self._memory = Meter(), MemorySampler()
+        self._meter = Meter()
+        self._memory = MemorySampler()
         self.lifecycle = lifecycle or LifecycleDriver(Role.LAUNCHED if link is None else Role.JOINED, any(job.saves))
         self._owns_lifecycle = lifecycle is None
         self._parts = parts = WorkerParts()
@@ -150,7 +153,8 @@ class Session:
         self._run_name = Path(spec.folder).name
         self._is_guest_rank = is_guest or (spec.rank > 0 and LAUNCHED not in os.environ and job.is_open)
         interrupts.request_checkpoint = self._client.request_checkpoint
-        interrupts.on_first, interrupts.on_suspend = self._client.report_interrupt, self._client.suspend
+        interrupts.on_first = self._client.report_interrupt
+        interrupts.on_suspend = self._client.suspend
 
     def begin(self, in_script: bool = False) -> None:
         """Connect, assign the device, and seed all workers alike. With `in_script`, an earlier manual seed is kept."""
@@ -199,7 +203,8 @@ class Session:
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
         self._parts.offer_to_leave(error, self._job)
-        text, device_fix = "", "" if self._mesh is None else misplaced_tensor_fix(error, self._mesh.device)
+        text = ""
+        device_fix = "" if self._mesh is None else misplaced_tensor_fix(error, self._mesh.device)
         if isinstance(error, PacelineError):
             mine = error
             mine.fix = device_fix or mine.fix

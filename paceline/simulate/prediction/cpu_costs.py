@@ -88,7 +88,8 @@ def find_model(profile: Profile, spec: ModelSpec, threads: int) -> Model | None:
 
 def estimate_compute_time(job: Job, profile: Profile, model: Model, threads: int) -> ComputeTime:
     """Scale a model's measured times to the job's threads, processes, accumulation, pipeline and FSDP."""
-    cores, in_run = profile.host.cores or 1, model.in_run or InRun()
+    cores = profile.host.cores or 1
+    in_run = model.in_run or InRun()
     together = model.together or serving_costs(profile).together
     # With more processes than cores, this share of the time slices starts with cold caches.
     cold = 1 - cores / max(job.workers * job.parallel.ranks + job.shards, cores)
@@ -103,7 +104,9 @@ def estimate_compute_time(job: Job, profile: Profile, model: Model, threads: int
 
 def _split_s(job: Job, profile: Profile, whole_s: float, nbytes: int) -> float:
     """Return a batch's time on the ranks of a worker, if the whole model takes `whole_s`. Activations move for free."""
-    stages, shards, seconds = job.parallel.pipeline, job.parallel.fsdp, whole_s
+    stages = job.parallel.pipeline
+    shards = job.parallel.fsdp
+    seconds = whole_s
     if stages > 1:
         count = job.parallel.micro_batches or MICRO_BATCHES_PER_RANK * stages
         seconds += (count - 1) * COPIES_PER_MICRO_BATCH * nbytes * _copy_s(profile)
@@ -111,7 +114,8 @@ def _split_s(job: Job, profile: Profile, whole_s: float, nbytes: int) -> float:
     if shards > 1:
         # Two all-gathers and a reduce-scatter each move half of an all-reduce's bytes. A rank copies all of the weights
         # into and out of their buffers, and pays for both ends of its TCP links.
-        tcp, stage_bytes = profile.exchange("tcp"), Bytes(nbytes / stages)
+        tcp = profile.exchange("tcp")
+        stage_bytes = Bytes(nbytes / stages)
         moved_s = collectives.sent(stage_bytes, Count(shards)) / 2 * (tcp.push.byte_s + tcp.take.byte_s)
         seconds += 3 * (moved_s + 2 * stage_bytes * _copy_s(profile))
     return float(seconds)
@@ -126,21 +130,25 @@ def optimizer_s(profile: Profile, cls: str, chunks: Sequence[Chunk]) -> float:
 
 def server_costs(job: Job, profile: Profile, cls: str, chunks: Sequence[Chunk], factor: float) -> ExchangeCosts:
     """Return the costs of exchanging `chunks` with servers and the optimizer `cls`. `factor` is `InRun.exchange`."""
-    serving, exchange = serving_costs(profile), _scaled(profile.exchange(link_kind(job)), factor)
-    early_s, push_s = 0.0, _work_s(exchange.push, chunks)
+    serving = serving_costs(profile)
+    exchange = _scaled(profile.exchange(link_kind(job)), factor)
+    early_s = 0.0
+    push_s = _work_s(exchange.push, chunks)
     if sends_early(job):
         # A chunk that left early is compared with the final gradient, which needs a copy outside shared memory.
         copy_s = factor * _copy_s(profile) * sum(chunk.nbytes for chunk in chunks)
         early_s = push_s - exchange.push.step_s + (0.0 if exchange.name == "shm" else copy_s)
         push_s = exchange.push.step_s + copy_s
     reply_s = factor * _work_s(serving.sum, chunks) + _work_s(exchange.send, chunks)
-    stage_s, take_s = _work_s(exchange.stage, chunks), _work_s(exchange.take, chunks)
+    stage_s = _work_s(exchange.stage, chunks)
+    take_s = _work_s(exchange.take, chunks)
     return ExchangeCosts(early_s, push_s, stage_s, factor * optimizer_s(profile, cls, chunks), reply_s, take_s)
 
 
 def allreduce_costs(job: Job, profile: Profile, cls: str, chunks: Sequence[Chunk], factor: float) -> ExchangeCosts:
     """Return the costs of an all-reduce of each rank's share of `chunks`, after which the rank runs the optimizer."""
-    serving, exchange = serving_costs(profile), _scaled(profile.exchange(link_kind(job)), factor)
+    serving = serving_costs(profile)
+    exchange = _scaled(profile.exchange(link_kind(job)), factor)
     ranks = job.parallel.ranks
     nbytes = Bytes(sum(chunk.nbytes for chunk in chunks) / ranks)
     byte_s = sum(work.byte_s for work in (exchange.push, exchange.stage, exchange.send, exchange.take))

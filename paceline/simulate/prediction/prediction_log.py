@@ -99,5 +99,6 @@ def _observed(job: Job, profile: Profile, steps: list[ev.Step], threads: int) ->
     low_s, median_s, high_s = (times[len(times) * tenths // 10] for tenths in (1, 5, 9))
     together = cpu_costs.serving_costs(profile).together
     speed = cpu_costs.relative_speed(job.workers * job.parallel.ranks * threads, profile.host.cores or 1, together)
-    seconds, jitter = median_s * speed / job.slow.get(0, 1.0), deviation(low_s, median_s, high_s)
+    seconds = median_s * speed / job.slow.get(0, 1.0)
+    jitter = deviation(low_s, median_s, high_s)
     return ComputeTime(seconds, threads, jitter=jitter, together=together, is_observed=True)

@@ -22,7 +22,8 @@ from paceline.simulate.prediction.cpu_costs import ComputeTime, ExchangeCosts, l
 from paceline.simulate.prediction.peak_memory import peak_memory_bytes
 from paceline.store.events.prediction_error import StepProfile
 
-CHUNK_MESSAGE_BYTES, STEP_MESSAGE_BYTES = 70, 200
+CHUNK_MESSAGE_BYTES = 70
+STEP_MESSAGE_BYTES = 200
 """The approximate size of the messages that accompany a chunk and a step, in each direction."""
 
 TCP_GOODPUT = 1448 / 1514
@@ -61,14 +62,19 @@ def predict(job: Job, profile: Profile, spec: ModelSpec, computing: ComputeTime)
         what = f"steps of {len(spec.optimizers)} optimizers that take turns are not predicted"
         raise JobError(what, "measure a short run instead")
     chunks = [chunk for chunk in lay_out(spec, job.shards, job.piece_bytes).chunks if chunk.kind != "frozen"]
-    nbytes, count, every = sum(chunk.nbytes for chunk in chunks), max(1, len(chunks)), job.interval.most
-    cls, local_s = spec.optimizers[0].cls, 0.0
+    nbytes = sum(chunk.nbytes for chunk in chunks)
+    count = max(1, len(chunks))
+    every = job.interval.most
+    cls = spec.optimizers[0].cls
+    local_s = 0.0
     if job.uses_local_steps:  # Workers run the script's optimizer, and an exchange runs the outer one.
-        cls, local_s = "SGD", cpu_costs.optimizer_s(profile, cls, chunks) / job.parallel.ranks
+        local_s = cpu_costs.optimizer_s(profile, cls, chunks) / job.parallel.ranks
+        cls = "SGD"
     on_servers = _steps_on_servers(job)
     estimate_costs = cpu_costs.server_costs if on_servers else cpu_costs.allreduce_costs
     costs = estimate_costs(job, profile, cls, chunks, computing.in_run.exchange)
-    up_bytes, down_bytes = _compressed(nbytes, job.codec), _compressed(nbytes, job.codec_down)
+    up_bytes = _compressed(nbytes, job.codec)
+    down_bytes = _compressed(nbytes, job.codec_down)
     exchange = _Round(job, profile, computing, costs, count, local_s, up_bytes, down_bytes)
 
     step_s = exchange.seconds() / every
@@ -102,12 +108,16 @@ class _Round:
     @property
     def group(self) -> int:
         """The number of workers whose gradients make one update."""
-        when, workers = self.job.when, self.job.workers
+        when = self.job.when
+        workers = self.job.workers
         return workers if when in (BSP(), SSP(0)) else min(when.k, workers) if isinstance(when, Quorum) else 1
 
     def seconds(self) -> float:
         """Return the longer of one group's two phases and the time that all workers need of the busiest resource."""
-        job, costs, in_run, workers = self.job, self.costs, self.computing.in_run, self.job.workers
+        job = self.job
+        costs = self.costs
+        in_run = self.computing.in_run
+        workers = self.job.workers
         network = _network(job, self.profile)
         phases = self._phases(network)
         latency_s = (2 if job.shards == 1 else 4) * network.latency_s  # Further servers report to the coordinator.
@@ -122,7 +132,8 @@ class _Round:
 
     def compute_s(self) -> float:
         """Return a worker's mean time in the forward and backward passes, while all workers compute."""
-        job, computing = self.job, self.computing
+        job = self.job
+        computing = self.computing
         wanted = job.workers * job.parallel.ranks * computing.threads
         alone_s = job.interval.most * computing.seconds * mean(self._slowdowns()) + self._early_s()
         return alone_s / relative_speed(wanted, self.profile.host.cores or 1, computing.together)
@@ -137,9 +148,13 @@ class _Round:
 
     def _phases(self, network: Network) -> list[tuple[float, float]]:
         """Return each phase's duration on idle cores, and the CPU time that it needs."""
-        job, costs, group, ranks = self.job, self.costs, self.group, self.job.parallel.ranks
+        job = self.job
+        costs = self.costs
+        group = self.group
+        ranks = self.job.parallel.ranks
         up_s, down_s = self._transfers_s(network, group)
-        stage_s, paced_s = group * costs.stage_s / self._servers(), self._paced_s()
+        stage_s = group * costs.stage_s / self._servers()
+        paced_s = self._paced_s()
         backward_s = paced_s * self.computing.backward if cpu_costs.sends_early(job) else 0.0
         forward_s = paced_s - backward_s
         hidden_s = min(forward_s, self.computing.seconds * (1 - self.computing.backward)) * (job.overlap == "full")
@@ -164,7 +179,8 @@ class _Round:
 
     def _paced_s(self) -> float:
         """Return the compute time of the worker that sets the pace, with `job.slow` and random variation."""
-        job, slowdowns = self.job, sorted(self._slowdowns())
+        job = self.job
+        slowdowns = sorted(self._slowdowns())
         seconds = job.interval.most * self.computing.seconds
         if self.group == 1 and not isinstance(job.when, Quorum):
             return seconds * (slowdowns[-1] if isinstance(job.when, SSP) else harmonic_mean(slowdowns))
@@ -207,7 +223,8 @@ def _network(job: Job, profile: Profile) -> Network:
     kind = "tcp" if link_kind(job) == "tcp" else "unix"
     latency_s = next((link.latency_s for link in profile.links if link.kind == kind), 0.0)
     if job.network and job.machines == 1:
-        workers, server = [job.paths.of("worker", rank) for rank in range(job.workers)], job.paths.of("server", 0)
+        workers = [job.paths.of("worker", rank) for rank in range(job.workers)]
+        server = job.paths.of("server", 0)
         latency_s += max(path.delay_s for path in (*workers, server))
         rates = (TCP_GOODPUT * min(path.bits_per_s for path in paths) for paths in (workers, [server]))
         return Network(latency_s, job.link_bits_per_s, next(rates), next(rates), job.shards)

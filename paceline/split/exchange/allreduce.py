@@ -72,7 +72,8 @@ class SplitAllReduce(ShardedOperations):
 
     def __init__(self, job: Job, client: Client, meter: Meter, whole: WholeModel, commands: Commands) -> None:
         super().__init__(job, client, whole, commands)
-        self._mesh, self._host = commands.mesh, ""
+        self._mesh = commands.mesh
+        self._host = ""
         self._edits = WorkerEdits(self.replica, self.optimizers)
         self._repeats = RepeatedEditFilter() if self._mesh.is_leader else LeadersEditFilter()
         self._local = local = ReplicaOperations(

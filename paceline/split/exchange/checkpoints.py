@@ -21,7 +21,8 @@ class ShardedFiles:
     """The checkpoints of a worker whose ranks step their own shards. All ranks construct it."""
 
     def __init__(self, job: Job, client: Client, whole: WholeModel, commands: Commands) -> None:
-        self._client, self._whole = client, whole
+        self._client = client
+        self._whole = whole
         self._frozen = FrozenWeights(job, whole, commands)
         self.archive = FrozenArchive(client, self._frozen, self._frozen.references)
 
@@ -38,14 +39,16 @@ class ShardedFiles:
     def snapshot(self, member: int = 0, members: int = 1) -> ModelWriter:
         """Copy one member's share of the tensors. Dealing them out by size keeps the shares even."""
         self._whole.refresh()
-        specs, archived = self._whole.specs, self._still_archived()
+        specs = self._whole.specs
+        archived = self._still_archived()
         names = sorted(specs, key=lambda name: -specs[name].numel)[member::members]
         return snapshot(self._whole, [name for name in names if name not in archived])
 
 
 def snapshot(whole: WholeModel, names: Collection[str]) -> ModelWriter:
     """Copy these tensors and their optimizer state to temporary files, from which another thread can write them."""
-    writer, values = ModelWriter(whole.spec), whole.empty(names)
+    writer = ModelWriter(whole.spec)
+    values = whole.empty(names)
     whole.read_into(values)
     add_tensors(writer, whole.spec, values, whole.read_state)
     add_snapshots(writer, whole)

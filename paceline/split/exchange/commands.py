@@ -76,7 +76,8 @@ class Commands:
 
     def agree[Result](self, name: str, function: Callable[[], Result]) -> list[Result]:
         """Run `function` on every rank that calls this, which all must. Return all results, or raise on all ranks."""
-        result, error = None, None
+        result = None
+        error = None
         try:
             result = function()
         except PacelineError as raised:

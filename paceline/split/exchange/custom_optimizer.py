@@ -41,12 +41,15 @@ class CustomOptimizer:
     """
 
     def __init__(self, split: SplitModel, optimizer_index: int, may_be_pipelined: bool) -> None:
-        self._split, self._mesh, self._optimizer = split, split.mesh, split.optimizers[optimizer_index]
+        self._split = split
+        self._mesh = split.mesh
+        self._optimizer = split.optimizers[optimizer_index]
         own = set(split.shards_of(custom.parameters_of(self._optimizer)))
         self.shards = dict.fromkeys(shard for shard in split.shards if shard in own).keys()
         pairs = zip(split.shards, split.spec.tensors, strict=True)
         self._trained = {shard for shard, tensor in pairs if shard in own and tensor.group != FROZEN}
-        self._has_said_cost, self._last_switch = False, ""
+        self._has_said_cost = False
+        self._last_switch = ""
         self.is_open = False
         self._digests: list[State] = []
         """On the leader, those of the states that the script has been given."""
@@ -139,7 +142,9 @@ class CustomOptimizer:
         self, gradients: Mapping[ParameterShard, Tensor]
     ) -> dict[ParameterShard, tuple[Tensor, Tensor | None]]:
         """Return all trained tensors with their gradients. Frozen ones stay stand-ins, which gather on demand."""
-        mesh, tensors, nbytes = self._mesh, {}, 0
+        mesh = self._mesh
+        tensors = {}
+        nbytes = 0
         present = mesh.all_gather("the optimizer's gradients", bytes(shard in gradients for shard in self.shards))
         for index, shard in enumerate(self.shards):
             if shard.is_replicated:
@@ -147,7 +152,8 @@ class CustomOptimizer:
             elif shard in self._trained:
                 values = self._broadcast(shard, shard.value)
                 gradient = self._broadcast(shard, gradients.get(shard)) if present[shard.holders[0]][index] else None
-                tensors[shard], nbytes = (values, gradient), nbytes + 2 * values.nbytes * (mesh.size - 1)
+                tensors[shard] = (values, gradient)
+                nbytes += 2 * values.nbytes * (mesh.size - 1)
         if mesh.is_leader and nbytes and not self._has_said_cost:
             self._has_said_cost = True
             notice(
@@ -167,7 +173,8 @@ class CustomOptimizer:
         self, tensors: Mapping[ParameterShard, tuple[Tensor, Tensor | None]]
     ) -> Iterator[list[ParameterShard]]:
         """Make the script's objects ordinary parameters. Afterwards, the list has those whose `.data` was assigned."""
-        bindings, replaced = self._split.whole.bindings, list[ParameterShard]()
+        bindings = self._split.whole.bindings
+        replaced = list[ParameterShard]()
         versions = {}
         try:
             for shard, (values, gradient) in tensors.items():
@@ -177,7 +184,8 @@ class CustomOptimizer:
             yield replaced
         finally:
             for shard, version in versions.items():
-                handle, (values, gradient) = shard.handle, tensors[shard]
+                handle = shard.handle
+                values, gradient = tensors[shard]
                 if shard.is_held:
                     if handle.data_ptr() != values.data_ptr():
                         shard.parameter.data = PLAIN_DATA.__get__(handle)
@@ -219,8 +227,10 @@ class CustomOptimizer:
         """Send the states that the leader's script has changed to the ranks that hold other values."""
         if not self.is_open:
             return
-        mesh, shards = self._mesh, list(self.shards)
-        before, self._digests = self._digests, [state_digest(self.state(each)) for each in shards if mesh.is_leader]
+        mesh = self._mesh
+        shards = list(self.shards)
+        before = self._digests
+        self._digests = [state_digest(self.state(each)) for each in shards if mesh.is_leader]
         edited = [(index, str(now)) for index, now in enumerate(self._digests) if str(now) != str(before[index])]
         if not (edited := mesh.broadcast(edited, name="edits of optimizer.state")):
             return
@@ -238,7 +248,8 @@ class CustomOptimizer:
                 yield shard, state
 
     def _broadcast_state(self, shard: ParameterShard, source: int, on_all: bool = True) -> State:
-        mesh, is_source = self._mesh, self._mesh.rank == source
+        mesh = self._mesh
+        is_source = self._mesh.rank == source
         own = self.state(shard) if is_source else {}
         state, tensors = parse_header(mesh.broadcast(state_header(own), source, name="optimizer.state"))
         for key, (dtype, shape) in tensors.items() if on_all or is_source or mesh.is_leader else ():

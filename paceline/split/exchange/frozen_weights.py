@@ -28,12 +28,15 @@ class FrozenWeights:
     """
 
     def __init__(self, job: Job, whole: WholeModel, commands: Commands, is_final: bool = False) -> None:
-        self.spec, self.layout = whole.spec, lay_out(whole.spec, 1)
-        self._whole, self.copy_base = whole, job.copy_base if job.backend.saves_stages else "always"
+        self.spec = whole.spec
+        self.layout = lay_out(whole.spec, 1)
+        self._whole = whole
+        self.copy_base = job.copy_base if job.backend.saves_stages else "always"
         self._names = archivable(whole.spec) if is_final or any(job.saves) else []
         self._known: dict[str, tuple[list[str], str]] = {}
         """The digests of each tensor's shards, and that of the whole tensor."""
-        self._is_final, self._may_refer = is_final, job.backend.saves_stages
+        self._is_final = is_final
+        self._may_refer = job.backend.saves_stages
         self._hash_shards = commands.register("hash final shards" if is_final else "hash shards", self._on_hash)
 
     def _on_hash(self, names: Collection[str]) -> dict[str, str]:
@@ -55,7 +58,8 @@ class FrozenWeights:
 
     def named_tensors(self) -> dict[str, Tensor]:
         """Each tensor is gathered while it is written."""
-        shards, read = map(self._whole.shard, self._names), self._whole.read
+        shards = map(self._whole.shard, self._names)
+        read = self._whole.read
         return {each.name: deferred(each.shape, each.dtype, functools.partial(read, each.name)) for each in shards}
 
     def references(self) -> References:
@@ -63,7 +67,9 @@ class FrozenWeights:
         if self.copy_base == "always":
             self._suggest_references()
             return References()
-        model, specs, is_never = self._whole.shards.split.model, self._whole.specs, self.copy_base == "never"
+        model = self._whole.shards.split.model
+        specs = self._whole.specs
+        is_never = self.copy_base == "never"
         wanted = {name: Reference(specs[name].dtype, specs[name].shape, each) for name, each in self.digests().items()}
         found = find_references(model, wanted, quantized.weight_names(model) if is_never else ())
         return replace(found, needs_files=not is_never)

@@ -21,7 +21,8 @@ class LeaderCopy:
     """All ranks construct it. The leader calls `build`, then `gather_edits` and `scatter` around each exchange."""
 
     def __init__(self, whole: WholeModel, commands: Commands) -> None:
-        self._whole, self._shards = whole, whole.shards
+        self._whole = whole
+        self._shards = whole.shards
         self._frozen = {tensor.name for tensor in whole.spec.tensors if tensor.group == FROZEN}
         self._gradients: dict[str, Tensor] = {}
         self._synced: dict[str, tuple[int, str]] = {}
@@ -34,7 +35,8 @@ class LeaderCopy:
 
     def build(self) -> None:
         """Create `model` and `optimizers`, with the names, order and weight tying of the script's."""
-        split, self.model = self._shards.split, nn.Module()
+        split = self._shards.split
+        self.model = nn.Module()
         self._tensors = tensors = self._whole.empty(self._whole.specs)
         parameters = {}
         for shard in split.shards:
@@ -116,7 +118,8 @@ class LeaderCopy:
     def scatter_state(self, optimizer_index: int) -> None:
         """Move an optimizer's state to the shards."""
         self._whole.refresh()
-        states, self.optimizers[optimizer_index].state = self.optimizers[optimizer_index].state, defaultdict(dict)
+        states = self.optimizers[optimizer_index].state
+        self.optimizers[optimizer_index].state = defaultdict(dict)
         for index in self._shards.trained(optimizer_index):
             self._whole.write_state(index, states.pop(self.parameters[index], {}))
 
@@ -137,7 +140,8 @@ class LeaderCopy:
         return names
 
     def _on_mark_clean(self) -> None:
-        self._moves, self._buffers = self._whole.moves, BufferSync(self._shards.replica)
+        self._moves = self._whole.moves
+        self._buffers = BufferSync(self._shards.replica)
         self._shards.replica.mark_clean()
 
     def _on_find_gradients(self) -> list[str]:

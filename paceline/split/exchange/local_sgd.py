@@ -51,11 +51,13 @@ class ShardedMoments(LocalOptimizerState):
 
     def __init__(self, leader_copy: LeaderCopy, optimizer_index: int) -> None:
         super().__init__(leader_copy.optimizers[optimizer_index])
-        self._leader_copy, self._optimizer_index = leader_copy, optimizer_index
+        self._leader_copy = leader_copy
+        self._optimizer_index = optimizer_index
 
     def state_dict(self) -> Any:
         self._leader_copy.gather_state(self._optimizer_index)
-        state, self._optimizer.state = super().state_dict(), defaultdict(dict)
+        state = super().state_dict()
+        self._optimizer.state = defaultdict(dict)
         return state
 
     def load_state_dict(self, state: Any) -> None:

@@ -31,7 +31,8 @@ def local_optimizers(job: Job, split: SplitModel) -> dict[int, CustomOptimizer]:
     may_be_pipelined = not (job.parallel.shares or job.parallel.turns)
     found = {index: CustomOptimizer(split, index, may_be_pipelined) for index in custom}
     if coupling := next((each.coupling for each in found.values() if each.coupling), None):
-        mesh, needed = split.mesh, sum(each.extra_bytes for each in found.values())
+        mesh = split.mesh
+        needed = sum(each.extra_bytes for each in found.values())
         free = min(free_bytes(mesh.device), getattr(mesh, "memory_bytes", None) or math.inf)
         if any(mesh.all_gather("free memory", needed > free)):
             what = f"{coupling}, and the stages lack the memory to step all weights"

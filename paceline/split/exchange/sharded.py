@@ -25,8 +25,10 @@ class ShardedOperations(TensorOperations):
 
     def __init__(self, job: Job, client: Client, whole: WholeModel, commands: Commands) -> None:
         super().__init__()
-        self.spec, self.optimizers = whole.spec, whole.shards.optimizers
-        self._client, self._whole = client, whole
+        self.spec = whole.spec
+        self.optimizers = whole.shards.optimizers
+        self._client = client
+        self._whole = whole
         self._files = checkpoints.ShardedFiles(job, client, whole, commands)
         self.archive = self._files.archive
 
@@ -53,7 +55,8 @@ class SingleWorkerOperations(ShardedOperations):
 
     def reduce(self, contribution: Contribution) -> Update:
         self._meter.sent()
-        weight, limits = contribution.weight, (contribution.max_norm, contribution.max_value)
+        weight = contribution.weight
+        limits = (contribution.max_norm, contribution.max_value)
         return Update(weight, weight > 0, None, None, (), time.perf_counter(), limits=limits)
 
     def apply(self, optimizer_index: int, update: Update) -> float | None:

@@ -60,7 +60,8 @@ class StateView:
 
     def _edited(self) -> Iterator[tuple[int, State]]:
         for index, before in self._digests.items():
-            state, tensor = self._current(index), self._split.spec.tensors[index]
+            state = self._current(index)
+            tensor = self._split.spec.tensors[index]
             is_elementwise = self._split.spec.optimizers[tensor.optimizer_index].elementwise
             for key, value in state.items():
                 is_misshapen = is_elementwise and is_per_element(key, value) and value.shape != tensor.shape
@@ -73,7 +74,9 @@ class StateView:
                 yield index, state
 
     def _on_open(self, optimizer_index: int, headers: list[tuple[int, bytes]], on_all: bool) -> None:
-        states, self._states, mesh = self._states, {}, self._split.mesh
+        states = self._states
+        self._states = {}
+        mesh = self._split.mesh
         for index, header in headers if on_all or mesh.is_leader else ():
             state, tensors = parse_header(header)
             for key, (dtype, shape) in tensors.items():

@@ -26,7 +26,8 @@ class WeightsFile:
     """All ranks construct it, and the leader calls `write` inside `lead`."""
 
     def __init__(self, job: Job, whole: WholeModel, commands: Commands) -> None:
-        self._whole, self._split = whole, whole.shards.split
+        self._whole = whole
+        self._split = whole.shards.split
         self._frozen = FrozenWeights(job, whole, commands, is_final=True)
         self._write_state: Callable[[dict[str, Any]], None] = lambda _: None
         self._stream = commands.register(
@@ -62,8 +63,10 @@ class WeightsFile:
 
         Slices of tensors make no state dict, so an FSDP or tensor-parallel rank writes nothing.
         """
-        model, names = self._split.model, self._names()
-        bare, state = bare_names(model), model.state_dict(keep_vars=True)
+        model = self._split.model
+        names = self._names()
+        bare = bare_names(model)
+        state = model.state_dict(keep_vars=True)
         shards = {bare[key]: self._whole.shard(names[id(value)]) for key, value in state.items() if id(value) in names}
         if any(shard.is_split for shard in shards.values()):
             return 0, len(shards)

@@ -28,11 +28,14 @@ class WholeModel:
     """
 
     def __init__(self, shards: RankShards, commands: Commands) -> None:
-        self.shards, self.spec, self.moves = shards, shards.split.spec, 0
+        self.shards = shards
+        self.spec = shards.split.spec
+        self.moves = 0
         specs: list[TensorSpec | BufferSpec] = [*self.spec.tensors, *self.spec.buffers]
         self.specs = {tensor.name: tensor for tensor in specs}
         self._indices = {name: index for index, name in enumerate(self.specs)}
-        self._split, self._mesh = shards.split, shards.mesh
+        self._split = shards.split
+        self._mesh = shards.mesh
         self._tensors: Mapping[str, Tensor] = {}
         self._state: State = {}
         """Like `_tensors`, the leader's operand or result of the current command."""
@@ -103,11 +106,13 @@ class WholeModel:
 
     def shard(self, name: str) -> TensorShard:
         """Return the shard of a parameter or buffer. Any rank may call this."""
-        index, count = self._indices[name], len(self.spec.tensors)
+        index = self._indices[name]
+        count = len(self.spec.tensors)
         return self._split.shards[index] if index < count else self._split.buffers[index - count]
 
     def _on_read(self, names: Sequence[str], gradients: bool) -> None:
-        tensors, self._tensors = self._tensors, {}
+        tensors = self._tensors
+        self._tensors = {}
         shards = [self.shard(name) for name in names]
         if (spares := self._split.spares) is not None and not gradients:
             shards = self._copy_spares(spares, shards, tensors)
@@ -128,7 +133,8 @@ class WholeModel:
 
     def receivers(self, name: str) -> list[int]:
         """Return the ranks that hold a tensor or its optimizer state. Any rank may call this."""
-        index, shard = self._indices[name], self.shard(name)
+        index = self._indices[name]
+        shard = self.shard(name)
         is_trained = index < len(self.spec.tensors) and self.spec.tensors[index].group != FROZEN
         return (self.shards.state_placement(index, shard) if is_trained else shard).holders
 
@@ -146,9 +152,11 @@ class WholeModel:
         self.shards.set_state(self._indices[name], state)
 
     def _on_write(self, names: Collection[str]) -> None:
-        tensors, self._tensors = self._tensors, {}
+        tensors = self._tensors
+        self._tensors = {}
         for name in names:
-            shard, index = self.shard(name), self._indices[name]
+            shard = self.shard(name)
+            index = self._indices[name]
             local = self.shards.parameters[index] if index < len(self.spec.tensors) else unversioned(shard.value)
             scatter_from(shard, local, tensors.get(name))
         self.shards.mark_written([self._indices[name] for name in names if isinstance(self.specs[name], TensorSpec)])
@@ -158,7 +166,8 @@ class WholeModel:
     def read_state(self, index: int) -> State:
         """Return a file-backed copy of a parameter's optimizer state."""
         self._read_state(index)
-        state, self._state = self._state, {}
+        state = self._state
+        self._state = {}
         return state
 
     def write_state(self, index: int, state: State) -> None:
@@ -172,7 +181,8 @@ class WholeModel:
         self._write_snapshot(optimizer_index)
 
     def _on_write_snapshot(self, optimizer_index: int) -> None:
-        data, self._snapshot = self._snapshot, b""
+        data = self._snapshot
+        self._snapshot = b""
         self.shards.custom[optimizer_index].restore(data)
 
     def _gather_state(self, index: int, shard: TensorShard) -> None:
@@ -186,7 +196,8 @@ class WholeModel:
         self._state = state if self._mesh.is_leader else {}
 
     def _scatter_state(self, index: int) -> None:
-        whole, self._state = self._state, {}
+        whole = self._state
+        self._state = {}
         self.shards.set_state(index, {})
         state, tensors = parse_header(self._mesh.broadcast(state_header(whole)))
         for key, (dtype, shape) in tensors.items():
@@ -199,7 +210,8 @@ class WholeModel:
 
 def _in_balanced_order(moves: Sequence[Move]) -> Iterator[Move]:
     """Let ranks that trade stages take turns, so that none holds the state of its old and its new stage together."""
-    room, queues = Counter[int](), defaultdict[tuple[int, ...], deque[Move]](deque)
+    room = Counter[int]()
+    queues = defaultdict[tuple[int, ...], deque[Move]](deque)
 
     def count(move: Move, sign: int) -> None:
         _, old, new = move

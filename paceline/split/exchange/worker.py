@@ -62,7 +62,10 @@ class SplitExchange(Exchange):
     def __init__(self, job: Job, client: Client, meter: Meter, commands: Commands) -> None:
         self.steps: list[int] = []
         self.steps_locally = job.uses_local_steps
-        self._job, self._client, self._meter, self._commands = job, client, meter, commands
+        self._job = job
+        self._client = client
+        self._meter = meter
+        self._commands = commands
         self._is_leader = commands.mesh.is_leader
         self._leader_copy: LeaderCopy | None = None
         self._share_buffers: Callable[[], object] = lambda: None
@@ -81,9 +84,11 @@ class SplitExchange(Exchange):
         custom = local_optimizers(job, split)
         on_servers = not custom and steps_on_servers(job, split)
         scratch.is_offloading = True
-        self.spec, self._shards = split.spec, RankShards(split, custom)
+        self.spec = split.spec
+        self._shards = RankShards(split, custom)
         self._whole = whole = WholeModel(self._shards, commands)
-        self._view, self._file = StateView(split, commands), WeightsFile(job, whole, commands)
+        self._view = StateView(split, commands)
+        self._file = WeightsFile(job, whole, commands)
         self._take_edits = commands.register("edits of state", self._on_take_edits)
         if split.shared is not None:
             self._share_buffers = commands.register_one_way("share buffers", split.share_loaded_buffers)
@@ -98,7 +103,8 @@ class SplitExchange(Exchange):
             self._inner = create_exchange(job, self._client, self._meter, self._stepper)
         else:
             self._inner = self._exchange_of_shards(job, split)
-        self.optimizer_home, self._is_attached = self._inner.optimizer_home, True
+        self.optimizer_home = self._inner.optimizer_home
+        self._is_attached = True
         self.is_replaceable = self._inner.is_replaceable
 
     def _exchange_of_shards(self, job: Job, split: SplitModel) -> Exchange:
@@ -112,7 +118,8 @@ class SplitExchange(Exchange):
 
     def _chooses_allreduce(self, split: SplitModel) -> bool:
         """Return whether this job has no `via`, and all its workers turn out to have their own accelerators."""
-        job, mesh = self._job, split.mesh
+        job = self._job
+        mesh = split.mesh
         if mesh.device.type == "cpu" or job.max_workers == 1 or shard_problem(split):
             return False
         if not may_propose(job, is_reported=self._is_leader and self._client.rank == 0):
@@ -187,7 +194,9 @@ class SplitExchange(Exchange):
     def _follow_inner(self) -> None:
         """Copy what changes when `preset = "auto"` switches the leader's exchange to local steps."""
         inner = self._inner
-        self.steps, self.steps_locally, self.optimizer_home = inner.steps, inner.steps_locally, inner.optimizer_home
+        self.steps = inner.steps
+        self.steps_locally = inner.steps_locally
+        self.optimizer_home = inner.optimizer_home
 
     # Lifecycle --------------------------------------------------------------------------------------------------------
 

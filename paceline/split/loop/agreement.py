@@ -50,7 +50,8 @@ class ReplicatedTensors:
     """Compares the parameters, or parts of them, that several ranks hold. Each is reported once."""
 
     def __init__(self, job: Job, worker: int) -> None:
-        self._job, self._worker = job, worker
+        self._job = job
+        self._worker = worker
         self._sampler = WeightSampler(job.on_mismatch != "ignore", is_stepped_here=True)
         self._reported: set[str] = set()
         self._agreed_at = 0
@@ -67,7 +68,8 @@ class ReplicatedTensors:
         """Act on all ranks if their samples differ. Without a handler, they warn."""
         if None in shared:
             return
-        samples, shards = msgspec.convert(shared, list[m.WeightSample]), _replicated(split)
+        samples = msgspec.convert(shared, list[m.WeightSample])
+        shards = _replicated(split)
         for rank, sample in enumerate(samples):
             primaries = [each.regions.index(each.regions[rank]) for each in shards]
             for first in sorted(set(primaries) - {rank}):

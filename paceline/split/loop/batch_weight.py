@@ -36,29 +36,35 @@ class BatchWeight:
 
     def on_batch(self, sizes: Sequence[float]) -> None:
         """Start a batch of which each fsdp rank has so many examples."""
-        self._previous_sizes, self._sizes = self._sizes, sizes
+        self._previous_sizes = self._sizes
+        self._sizes = sizes
         if self.is_used:
             self._shares.clear()
         self._shares.add(tuple(size / (sum(sizes) or 1) for size in sizes))
-        self._current, self.is_filler, self._stated = sizes[self._index], not sizes[self._index], None
+        self._current = sizes[self._index]
+        self.is_filler = not sizes[self._index]
+        self._stated = None
         self.is_used = self._is_stated = self._is_mixed = False
         self.on_filler(self.is_filler)
 
     def on_loader_end(self) -> None:
         """Weigh the ranks equally until the next batch."""
         self._shares.clear()
-        self._current, self.is_filler = 1.0, False
+        self._current = 1.0
+        self.is_filler = False
         self.on_filler(False)
 
     def add(self, amount: float) -> float:
         """Add to the stated weight. Return the amount that counts, which is 0 for a filler batch."""
         amount = 0.0 if self.is_filler else amount
-        self._stated, self._is_stated = (self._stated or 0.0) + amount, True
+        self._stated = (self._stated or 0.0) + amount
+        self._is_stated = True
         return amount
 
     def use(self) -> float:
         """Return the weight for the running backward pass."""
-        self._current, self._stated = self.current, None
+        self._current = self.current
+        self._stated = None
         self.is_used = self._is_mixed = True
         return self._current
 
@@ -70,7 +76,8 @@ class BatchWeight:
 
     def check(self, passes: int) -> None:
         """Raise DataError if the last `passes` backward passes may have been mixed with wrong weights."""
-        is_mixed, self._is_mixed = self._is_mixed, False
+        is_mixed = self._is_mixed
+        self._is_mixed = False
         if is_mixed and self._stated is not None:
             raise DataError(
                 "worker.weight() came after backward(), in which the fsdp ranks have already averaged their gradients",

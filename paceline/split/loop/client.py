@@ -27,7 +27,8 @@ class SplitClient(Client):
         """Called on a follower when the leader has rejoined the run."""
         self.before_send: Callable[[m.Message], None] = lambda _: None
         self._must_rejoin = self._is_interrupted = False
-        self.interrupts.only_at_safe_points, self.interrupts.is_follower = True, not mesh.is_leader
+        self.interrupts.only_at_safe_points = True
+        self.interrupts.is_follower = not mesh.is_leader
         self.commands.share("connection", self._publish, self._adopt)
 
     def start(self, timeout_s: float, every_half_second: Callable[[], None]) -> None:
@@ -65,7 +66,8 @@ class SplitClient(Client):
             raise KeyboardInterrupt
 
     def _publish(self) -> list[Any]:
-        self._must_rejoin, self._is_interrupted = self.protocol.must_rejoin, self.interrupts.is_pending
+        self._must_rejoin = self.protocol.must_rejoin
+        self._is_interrupted = self.interrupts.is_pending
         return [self._must_rejoin, self._is_interrupted, self.aborted, self.protocol.status()]
 
     def _adopt(self, published: list[Any]) -> None:

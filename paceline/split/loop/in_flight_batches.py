@@ -66,11 +66,13 @@ class PooledTracker(GradientTracker):
         return self._pooled.exist
 
     def new_passes(self) -> int:
-        passes, self._pooled.passes = self._pooled.passes, 0
+        passes = self._pooled.passes
+        self._pooled.passes = 0
         return passes
 
     def were_reset(self) -> bool:
-        were_reset, self._pooled.were_reset = self._pooled.were_reset, False
+        were_reset = self._pooled.were_reset
+        self._pooled.were_reset = False
         return were_reset
 
     def remember(self) -> None:
@@ -127,11 +129,14 @@ class SplitInFlightBatches(InFlightBatches):
     weigher: PooledWeigher
 
     def __init__(self, client: SplitClient, log: EventLog) -> None:
-        self._client, self._mesh, self._log = client, client.mesh, log
+        self._client = client
+        self._mesh = client.mesh
+        self._log = log
         super().__init__(client.protocol, usual_size=self._mesh.parallel.fsdp)
         self.rank_weight = BatchWeight(self._mesh.index("fsdp"))
         self.model_calls = same_inputs.ModelCalls(self._mesh)
-        self.wants_stop, self._has_micro_batches = False, self._mesh.parallel.pipeline > 1
+        self.wants_stop = False
+        self._has_micro_batches = self._mesh.parallel.pipeline > 1
         self._readers = same_inputs.first_readers(self._mesh)
         self.weigher = PooledWeigher(self.history, self.rank_weight, self._readers)
         self._logged: list[LogCall] = []

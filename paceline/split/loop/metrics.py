@@ -47,7 +47,8 @@ def write_means(log: EventLog, calls_by_rank: Iterable[Sequence[LogCall]]) -> No
 
 
 def _mean(calls: Sequence[LogCall], name: str) -> float:
-    values, weights = [call.values[name] for call in calls], [call.weight or 1.0 for call in calls]
+    values = [call.values[name] for call in calls]
+    weights = [call.weight or 1.0 for call in calls]
     if len(set(values)) == 1:  # such as a learning rate, which must not be rounded
         return values[0]
     return sum(value * weight for value, weight in zip(values, weights, strict=True)) / sum(weights)

@@ -56,7 +56,8 @@ class SplitPreparation(Preparation):
         mesh: RankMesh,
     ) -> None:
         mesh.barrier("worker.prepare()")
-        self._mesh, self._per_rank = mesh, per_rank and mesh.parallel.fsdp > 1
+        self._mesh = mesh
+        self._per_rank = per_rank and mesh.parallel.fsdp > 1
         if not self._per_rank:
             self._slice = FsdpSlice(mesh.index("fsdp"), mesh.parallel.fsdp)
         super().__init__(context, stepper, objects, shard)

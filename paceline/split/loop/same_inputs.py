@@ -23,7 +23,8 @@ from paceline.train import rng_state
 from paceline.utils.log import notice
 from paceline.utils.torch_private import current_graph_task_id
 
-FIRST_STEPS, EVERY_STEPS = 10, 100
+FIRST_STEPS = 10
+EVERY_STEPS = 100
 """Model inputs are compared in the first steps and then now and again, because reading a GPU tensor stalls the host."""
 
 DUPLICATE_STEPS = 3
@@ -140,7 +141,8 @@ class ModelCalls:
         if is_compared and not self.inputs and torch.is_grad_enabled():
             self._solo_calls = self._mesh.meetings.solo_calls
             tensors = [each.detach().to("cpu", copy=self._is_shared) for each in trees.dense_tensors((args, kwargs))]
-            self.inputs, self._copies = checksum(tensors), tensors if self._is_shared else []
+            self.inputs = checksum(tensors)
+            self._copies = tensors if self._is_shared else []
 
     def after(self, _model: object, _args: Any, _kwargs: Any, output: Any) -> None:
         if self._solo_calls not in (None, self._mesh.meetings.solo_calls):  # The other ranks have not made this call.
@@ -154,9 +156,13 @@ class ModelCalls:
     def as_one_pass(self, batch: Any) -> Iterator[None]:
         """Record one call on `batch` for this block, in which each stage calls the model in its own way."""
         self.before(None, batch, {})
-        inputs, copies, passes = self.inputs, self._copies, set(self.passes)
+        inputs = self.inputs
+        copies = self._copies
+        passes = set(self.passes)
         yield
-        self.inputs, self._copies, self.passes = inputs, copies, passes | {object()}
+        self.inputs = inputs
+        self._copies = copies
+        self.passes = passes | {object()}
 
     def _on_gradient(self, _: Tensor) -> None:
         self.passes.add(current_graph_task_id())
@@ -167,7 +173,10 @@ class ModelCalls:
         Raises:
             DataError: Ranks that share a batch have computed on different data, and there is no handler.
         """
-        self.inputs, self._steps, self._copies, copies = 0, self._steps + 1, [], self._copies
+        copies = self._copies
+        self.inputs = 0
+        self._steps += 1
+        self._copies = []
         if mismatch(self._mesh, inputs) is not None:
             self._compare(copies, steps if self._agreed_at is None else self._agreed_at, on_difference)
         if any(inputs):
@@ -182,7 +191,8 @@ class ModelCalls:
     def _compare(
         self, tensors: Sequence[Tensor], last_right_step: int, on_difference: DifferenceHandler | None
     ) -> None:
-        mesh, firsts = self._mesh, first_readers(self._mesh)
+        mesh = self._mesh
+        firsts = first_readers(self._mesh)
         ranks = mesh.all_gather("comparing the model's inputs", Inputs.summarize(tensors, mesh.device), Inputs)
         for rank, own in enumerate(ranks):
             first = firsts[mesh.index("fsdp", rank)]

@@ -21,7 +21,8 @@ class SplitWeightAverage(WeightAverage):
     """All ranks construct it, with the same `name`."""
 
     def __init__(self, split: SplitModel, decay: float | None, commands: Commands, name: str) -> None:
-        self._split, self._commands = split, commands
+        self._split = split
+        self._commands = commands
         self._shards: dict[str, TensorShard] = {each.name: each for each in (*split.shards, *split.buffers)}
         self._layouts = {key: copy.copy(shard) for key, shard in self._shards.items()}
         """Where the averages are. Pipeline balancing may have moved the weights since."""
@@ -76,7 +77,8 @@ class SplitWeightAverage(WeightAverage):
         if is_small and not self._commands.is_leading:  # All ranks must agree on whether progress reports include it.
             return {name: self._whole(name) for name in self._shards}
         self._commands.lead(self._gather_on_leader, None, "saving the weight average")
-        weights, self._on_leader = self._on_leader, {}
+        weights = self._on_leader
+        self._on_leader = {}
         return weights if self._split.mesh.is_leader else None
 
     def _on_gather(self) -> None:

@@ -54,10 +54,12 @@ class SplitWorker(Worker):
         meter: Meter,
         state: WorkerState,
     ) -> None:
-        self._mesh, self._commands = client.mesh, client.commands
+        self._mesh = client.mesh
+        self._commands = client.commands
         self._in_flight = self._batches_class(client, log)
         super().__init__(rank, job, client, exchange, log, meter, state, self._in_flight)
-        self.process_rank, self.device = self._mesh.rank, self._mesh.device
+        self.process_rank = self._mesh.rank
+        self.device = self._mesh.device
         self._mesh.count_steps = lambda: self._stepper.count
         self._mesh.count_skipped_steps = lambda: max(0, self._stepper.count - self.version)
         self.data_rank = rank + self._mesh.index("fsdp") * job.max_workers

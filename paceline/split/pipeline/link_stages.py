@@ -238,7 +238,8 @@ class LinkStageRunner(StageRunner):
 
         def swap() -> None:
             for tensor, gradient in own.items():
-                own[tensor], tensor.grad = tensor.grad, gradient
+                own[tensor] = tensor.grad
+                tensor.grad = gradient
 
         swap()
         try:

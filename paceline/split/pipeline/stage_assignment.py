@@ -44,10 +44,12 @@ REPEATS = 3
 SAME_SPEED = 1.15
 """Ranks whose times differ by less than this factor count as equally fast."""
 
-CONFIRM_PASSES, CONFIRM_S = 40, 6.0
+CONFIRM_PASSES = 40
+CONFIRM_S = 6.0
 """Other work can slow a machine down for seconds, so a difference is measured for up to this long before it counts."""
 
-MIN_GAIN, MIN_GAIN_S = 0.05, 0.002
+MIN_GAIN = 0.05
+MIN_GAIN_S = 0.002
 """Blocks move only if the busiest rank saves this fraction and this time per micro-batch. Less may be noise."""
 
 LOSS = ""

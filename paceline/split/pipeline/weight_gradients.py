@@ -38,7 +38,8 @@ MIN_WIDTH = 128
 ROWS = range(16, 257)
 """The sizes of a micro-batch, in tokens, at which a layout repays its cost."""
 
-PAGE_ELEMENTS, PADDING = 1024, 16
+PAGE_ELEMENTS = 1024
+PADDING = 16
 
 MEMORY_FACTOR = 5
 """A packed weight reserves up to this many times its size, although it touches little more than that size."""

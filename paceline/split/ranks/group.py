@@ -34,7 +34,8 @@ class RankGroup(GroupLifetime):
             what = f"parallel = {job.parallel} needs torch.distributed's default process group, which already exists"
             raise ScriptError(what, "remove init_process_group() from the script, and join one run per process")
         self.links = RankLinks(worker, rank, job.parallel.ranks, job.lease_s)
-        self._job, self._local_rank = job, local_rank
+        self._job = job
+        self._local_rank = local_rank
         super().__init__(self.links.failure)
 
     def lead(self, listener: socket.socket, token: bytes, check: Callable[[], object] = lambda: None) -> None:

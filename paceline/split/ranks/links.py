@@ -65,7 +65,9 @@ class RankLinks:
     """One rank's links, served by a thread. A failure that any rank reports reaches `failure` on all of them."""
 
     def __init__(self, worker: int, rank: int, size: int, lease_s: float) -> None:
-        self.worker, self.rank, self.size = worker, rank, size
+        self.worker = worker
+        self.rank = rank
+        self.size = size
         self.failure = FirstFailure()
         self.own_host = "127.0.0.1"
         """This rank's address, as its peers reach it."""
@@ -171,7 +173,8 @@ class RankLinks:
     def _heartbeat(self) -> None:
         """Send heartbeats and check the peers'. After a suspend of this process, they get one more period."""
         now_s = time.monotonic()
-        was_awake, self._heartbeat_s = now_s - self._heartbeat_s < self._lease_s / 2, now_s
+        was_awake = now_s - self._heartbeat_s < self._lease_s / 2
+        self._heartbeat_s = now_s
         for link in self._present():
             link.send(m.Heartbeat())
             silent_s = now_s - link.peer.liveness.seen_s(link.last_received)

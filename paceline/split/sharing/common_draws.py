@@ -36,7 +36,8 @@ OPERATORS = (
 )  # fmt: skip
 """The operators that have a kernel for each device. Functions such as `randn_like` and `randint` call these."""
 
-SMALL, LARGE = 1 << 10, 1 << 20
+SMALL = 1 << 10
+LARGE = 1 << 20
 """The sizes of trial draws. A GPU's numbers depend on its model once a tensor has more elements than it has threads."""
 
 TRIALS: dict[str, Callable[[torch.device], Tensor]] = {
@@ -48,7 +49,8 @@ TRIALS: dict[str, Callable[[torch.device], Tensor]] = {
     "randperm": lambda device: torch.randperm(SMALL, device=device),
 }
 
-SAMPLED, ROUNDING = 32, 1e-3
+SAMPLED = 32
+ROUNDING = 1e-3
 """So many numbers of each trial are compared. Kernels that differ by no more than rounding count as equal."""
 
 

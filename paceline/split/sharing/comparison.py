@@ -20,7 +20,9 @@ WEIGHT_TOLERANCE = 1e-5
 """Normalizing a weight a second time may change its norm by this share."""
 
 
-OUTPUT_TOLERANCE, LOSS_TOLERANCE, HALF_TOLERANCE = 1e-3, 2e-5, 5e-2
+OUTPUT_TOLERANCE = 1e-3
+LOSS_TOLERANCE = 2e-5
+HALF_TOLERANCE = 5e-2
 """Relative differences that rounding can explain. The last applies to half precision."""
 
 

@@ -20,7 +20,8 @@ EAGER_BYTES = 64 << 10
 
 NOTICE_BYTES = 1 << 20
 
-DIRECT, SPREAD = "deliveries", "spread deliveries"
+DIRECT = "deliveries"
+SPREAD = "spread deliveries"
 """Each route has its own topic, because their messages can overtake each other."""
 
 

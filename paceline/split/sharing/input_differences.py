@@ -18,13 +18,15 @@ SEED_FIX = "seed all generators with worker.seed, and select data by worker.data
 
 DATASET_FIX = "compute it in the dataset or its collate_fn, because the first rank's batch is sent to the others"
 
-BLOCKS, SUMS = 64, 4
+BLOCKS = 64
+SUMS = 4
 """A tensor is summarized in so many parts, so that a change in one example stands out, each by so many sums."""
 
 ROUNDING = 2e-5
 """The relative difference that rounding explains on any hardware. With 16 bits, that is two units in the last place."""
 
-AMPLIFIED, LOW_PRECISION = 1e-3, 5e-2
+AMPLIFIED = 1e-3
+LOW_PRECISION = 5e-2
 """What unlike hardware explains after a long computation: in float32, and with TF32 or 16 bits."""
 
 UNRELATED = 0.25
@@ -46,7 +48,8 @@ class Summary(Struct, array_like=True):
 
     @classmethod
     def of(cls, tensor: Tensor) -> Summary:
-        tensor, kind = tensor.detach().cpu(), f"{dtype_name(tensor.dtype)} {list(tensor.shape)}"
+        kind = f"{dtype_name(tensor.dtype)} {list(tensor.shape)}"
+        tensor = tensor.detach().cpu()
         tensor = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
         if not tensor.is_floating_point() or not tensor.numel():
             return cls(kind, zlib.crc32(as_bytes(tensor)))

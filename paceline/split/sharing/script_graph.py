@@ -102,7 +102,8 @@ class Collector:
     def _of_current_task(self, way: str) -> Collected:
         _check_plain_backward(way)
         if (task := current_graph_task_id()) not in self._by_task:
-            self._by_task[task], keeps_graph = {}, is_graph_kept()
+            keeps_graph = is_graph_kept()
+            self._by_task[task] = {}
             queue_callback(lambda: self._start(task, keeps_graph))
         return self._by_task[task]
 

@@ -115,7 +115,9 @@ class Binding:
             blank = torch.tensor(math.nan if shard.dtype.is_floating_point else 0, dtype=shard.dtype, device="cpu")
             PLAIN_DATA.__set__(handle, blank.to(shard.mesh.device).expand(shard.shape))
         stand_in = _QUANTIZED.get(self.script_class.__name__, WholeParameter)
-        vars(handle)["binding"], handle.__class__, self.is_open = self, stand_in, False
+        vars(handle)["binding"] = self
+        handle.__class__ = stand_in
+        self.is_open = False
 
     def open(self) -> None:
         """Make the script's object an ordinary parameter, with gathered copies of the values and the gradient."""

@@ -25,7 +25,8 @@ from paceline.store.checkpoints import integrity, transfer
 from paceline.utils.atomic_files import ARCHIVE, atomic_write, link, sync
 from paceline.utils.log import notice
 
-MANIFEST, PENDING = "manifest.json", "pending.json"
+MANIFEST = "manifest.json"
+PENDING = "pending.json"
 UNSYNCED = "unsynced"
 """Marks a checkpoint that may exist only in the page cache."""
 

@@ -36,7 +36,8 @@ def read_manifest(path: Path) -> Manifest:
     try:
         data = path.read_bytes()
         fields = msgspec.json.decode(data, type=dict)  # A newer manifest may have another shape.
-        version, crc = fields.get("format", 1), fields.pop("crc32", None)
+        version = fields.get("format", 1)
+        crc = fields.pop("crc32", None)
         if isinstance(version, int) and version > BASE_FORMAT:
             what = f"the checkpoint {path.parent} has format {version}, and this release reads up to {BASE_FORMAT}"
             raise JobError(what, "upgrade paceline")
@@ -84,7 +85,8 @@ def checksum(path: Path) -> tuple[int, int]:
     size = crc = 0
     with path.open("rb") as file:
         while chunk := file.read(CHUNK_BYTES):
-            size, crc = size + len(chunk), zlib.crc32(chunk, crc)
+            size += len(chunk)
+            crc = zlib.crc32(chunk, crc)
     return size, crc
 
 

@@ -32,8 +32,11 @@ class FolderOwner:
     """
 
     def __init__(self, run: Path, keep: int, soon: Callable[[Callable[[], object]], object]) -> None:
-        self._run, self._keep, self._soon = run, keep, soon
-        self._uploads, self._logs = uploads.Uploads(run), uploads.AppendedLogs(run)
+        self._run = run
+        self._keep = keep
+        self._soon = soon
+        self._uploads = uploads.Uploads(run)
+        self._logs = uploads.AppendedLogs(run)
         self._tasks: queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], object]] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="paceline-folder", daemon=True)
 
@@ -90,7 +93,8 @@ class FolderOwner:
         self._soon(lambda: then(outcome.result()))
 
     def _commit(self, commit: CommitCheckpoint) -> ManifestWritten:
-        manifest, number = commit.manifest, commit.manifest.number
+        manifest = commit.manifest
+        number = commit.manifest.number
         try:
             missing = checkpoint_folder.Checkpoint(
                 checkpoint_folder.folder_of(self._run, number), manifest

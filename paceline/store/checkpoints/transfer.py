@@ -22,7 +22,8 @@ from paceline.utils.atomic_files import sync, write_errors
 
 MAX_CHUNK_BYTES = 4 << 20
 
-CRC_BYTES, CRC_RESIDUE = 4, 0x2144DF1C
+CRC_BYTES = 4
+CRC_RESIDUE = 0x2144DF1C
 """Any bytes that are followed by their own CRC-32 have this CRC-32."""
 
 
@@ -51,7 +52,8 @@ class Stream:
 
     def __init__(self, name: str, nbytes: int, pieces: Iterator[memoryview], seed: int) -> None:
         self._pieces = self._with_checksum(pieces)
-        self._piece, self._start = next(self._pieces), 0
+        self._piece = next(self._pieces)
+        self._start = 0
         self.part = m.CheckpointFile(name, nbytes + CRC_BYTES, zlib.crc32(self._piece, seed))
 
     def read(self, offset: int, nbytes: int) -> bytes:
@@ -63,7 +65,8 @@ class Stream:
             data += self._piece[max(0, offset - self._start) : offset + nbytes - self._start]
             if len(data) == nbytes:
                 return bytes(data)
-            self._start, self._piece = self._start + len(self._piece), memoryview(b"")
+            self._start += len(self._piece)
+            self._piece = memoryview(b"")
             try:
                 self._piece = next(self._pieces)
             except StopIteration:
@@ -88,7 +91,9 @@ class IncomingFile:
     """
 
     def __init__(self, path: Path, nbytes: int, crc32: int, is_synced: bool = False, is_stream: bool = False) -> None:
-        self._path, self._is_synced, self._is_stream = path, is_synced, is_stream
+        self._path = path
+        self._is_synced = is_synced
+        self._is_stream = is_stream
         self._expected = nbytes, CRC_RESIDUE if is_stream else crc32
         self._partial = partial_path(path, nbytes, crc32)
         self.position, self._crc32 = integrity.checksum(self._partial) if self._partial.exists() else (0, 0)
@@ -107,12 +112,16 @@ class IncomingFile:
         with self._partial.open("r+b" if self.position else "wb") as file:
             file.seek(self.position)
             file.write(new)
-        self.position, self._crc32 = self.position + len(new), zlib.crc32(new, self._crc32)
+        self.position += len(new)
+        self._crc32 = zlib.crc32(new, self._crc32)
         if (self.position, self._crc32) == self._expected:
             self._finish()
         elif self.position >= self._expected[0]:
             self._partial.unlink()
-            was_continued, self._is_continued, self.position, self._crc32 = self._is_continued, False, 0, 0
+            was_continued = self._is_continued
+            self._is_continued = False
+            self.position = 0
+            self._crc32 = 0
             if not was_continued:
                 raise SaveError(f"{self._path.name} has a wrong checksum", integrity.FIX)
 

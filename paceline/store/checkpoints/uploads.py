@@ -115,7 +115,8 @@ class AppendedLogs:
 
     def append(self, writer: Writer, write: m.WriteFile, data: memoryview) -> m.FileWritten:
         """Skip bytes that were already written, since a worker resends them after reconnecting."""
-        path, before = self._run / write.name, self._received.get(writer, write.start)
+        path = self._run / write.name
+        before = self._received.get(writer, write.start)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             with path.open("ab") as file:

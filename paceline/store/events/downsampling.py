@@ -16,7 +16,8 @@ class Downsampled[T]:
         self._most = most or MAX_POINTS
         self._kept: list[T] = []
         self._last: list[T] = []
-        self._every, self._count = 1, 0
+        self._every = 1
+        self._count = 0
         for item in items:
             self.add(item)
 

@@ -19,7 +19,8 @@ def logged_status(launcher: ev.TypedEvent | None, server: ev.TypedEvent | None) 
 
     Server 0 knows about training. The launcher knows why processes end, and outlives them.
     """
-    of_launcher, of_server = _status(launcher), _status(server)
+    of_launcher = _status(launcher)
+    of_server = _status(server)
     if launcher is None or of_launcher.state in ("starting", "training"):
         return of_server
     is_server_newer = isinstance(server, ev.Status) and server.t > launcher.t

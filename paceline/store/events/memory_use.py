@@ -30,7 +30,8 @@ class MemorySampler:
         """Return the fields of an event, or None if none is due. `devices` are accelerators that are already in use."""
         if (now_s := time.monotonic()) < self._due_s and devices == self._devices:
             return None
-        self._due_s, self._devices = now_s + MEMORY_PERIOD_S, devices
+        self._due_s = now_s + MEMORY_PERIOD_S
+        self._devices = devices
         try:
             return {
                 "host": socket.gethostname().encode(errors="replace").decode(),

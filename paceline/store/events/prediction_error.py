@@ -80,7 +80,8 @@ def measured(events: Mapping[str, Iterable[ev.TypedEvent]], every: int = 1) -> S
     servers: list[ev.End] = []
     for name, rows in events.items():
         if name.startswith("worker-"):
-            mine, cycle = Downsampled[StepTimes](), list[ev.Step]()
+            mine = Downsampled[StepTimes]()
+            cycle = list[ev.Step]()
             for event in rows:
                 if isinstance(event, ev.Step):
                     cycle.append(event)

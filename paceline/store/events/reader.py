@@ -18,7 +18,8 @@ def replay[E: TypedEvent](path: Path, *types: type[E]) -> Iterator[E]:
 
     A missing log has no events.
     """
-    is_wanted, paused_s = pattern(Resume, *types).search, 0.0
+    is_wanted = pattern(Resume, *types).search
+    paused_s = 0.0
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         for event in decode(path, filter(is_wanted, file)):
             if isinstance(event, Resume):
@@ -52,7 +53,8 @@ class LogFollower:
     """Follows one log from `offset` on, like `tail -f`. Its methods raise OSError if the log cannot be read."""
 
     def __init__(self, path: Path, offset: int = 0) -> None:
-        self.path, self.offset = path, offset
+        self.path = path
+        self.offset = offset
         self._last_bytes = b""
 
     def read(self, start: int | None = None, nbytes: int = CHUNK_BYTES) -> bytes:
@@ -60,7 +62,8 @@ class LogFollower:
         start = self.offset if start is None else start
         with self.path.open("rb") as file:
             if data := whole_lines(file, start, start + nbytes):
-                self.offset, self._last_bytes = file.tell(), data[-512:]
+                self.offset = file.tell()
+                self._last_bytes = data[-512:]
         return data
 
     def events(self) -> list[TypedEvent] | None:
@@ -73,7 +76,8 @@ class LogFollower:
             file.seek(self.offset - len(self._last_bytes))
             if file.read(len(self._last_bytes)) == self._last_bytes:
                 return False
-        self.offset, self._last_bytes = 0, b""
+        self.offset = 0
+        self._last_bytes = b""
         return True
 
 

@@ -19,7 +19,8 @@ def rewind(folder: Path, number: int, saved_s: float) -> None:
     mark = re.compile(rb'"kind": ?"cut","cut":%d[,}]' % number)
     ends = {name: _find_end(path, mark, None) for name, path in files.items()}
     _, at_s = ends.get("server-0", (0, None))
-    now_s, at_s = time.time(), saved_s if at_s is None else at_s
+    now_s = time.time()
+    at_s = saved_s if at_s is None else at_s
     line = msgspec.json.encode({"t": now_s, "kind": "resume", "pause_s": now_s - at_s}) + b"\n"
     for name, path in files.items():
         if name != "launcher":
@@ -38,7 +39,9 @@ def clear(folder: Path) -> None:
 
 def _find_end(path: Path, mark: re.Pattern[bytes], until_s: float | None) -> tuple[int, float | None]:
     """Return the end offset and time of the last event matching `mark`, or the offset reached at `until_s`."""
-    end, at_s, offset = 0, None, 0
+    end = 0
+    at_s = None
+    offset = 0
     with path.open("rb") as file:
         for line in file:
             offset += len(line)
@@ -48,5 +51,6 @@ def _find_end(path: Path, mark: re.Pattern[bytes], until_s: float | None) -> tup
                     break
                 end = offset
             elif begin and mark.search(line):
-                end, at_s = offset, float(begin[1])
+                end = offset
+                at_s = float(begin[1])
     return end, at_s

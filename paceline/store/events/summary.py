@@ -119,7 +119,8 @@ def summarise(folder: Path) -> Summary:
             totals.add(name, event)
     processes = {name: totals.processes[name] for name in files}
     workers = numbered(processes, "worker")
-    end, staleness = _last_end(totals.processes["launcher"]), totals.staleness
+    end = _last_end(totals.processes["launcher"])
+    staleness = totals.staleness
     count = staleness.total()
     return Summary(
         run=str(folder),
@@ -206,7 +207,8 @@ def _status(process: ProcessTotals, left: ev.Leave | None = None) -> str:
 
 
 def _worker(rank: int, worker: ProcessTotals, totals: RunTotals) -> WorkerRow:
-    examples, weight = totals.used.get(rank, 0.0), totals.weights.get(rank, 0.0)
+    examples = totals.used.get(rank, 0.0)
+    weight = totals.weights.get(rank, 0.0)
     spent_s: dict[str, Any] = {key: round(time_s, 6) for key, time_s in worker.spent_s.items()}
     row = WorkerRow(
         worker=rank,

@@ -42,7 +42,8 @@ class Meter:
         return () if self.queue is None else self.queue.devices
 
     def set_activity(self, activity: str, step: int) -> None:
-        self.activity, self.step = activity, step
+        self.activity = activity
+        self.step = step
 
     def seconds(self, *kinds: str) -> float:
         """The time spent so far on these keys of `totals`, including the current step."""
@@ -80,7 +81,8 @@ class Meter:
     def loading(self) -> Iterator[None]:
         """Count the block as waiting for data."""
         self._lap("compute_s")
-        before, self.activity = self.activity, "data"
+        before = self.activity
+        self.activity = "data"
         try:
             yield
         finally:
@@ -161,6 +163,7 @@ class Meter:
 
     def _lap(self, kind: str) -> float:
         now_s = time.perf_counter()
-        lap_s, self._mark_s = now_s - self._mark_s, now_s
+        lap_s = now_s - self._mark_s
+        self._mark_s = now_s
         self._spent[kind] += lap_s
         return lap_s

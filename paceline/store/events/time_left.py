@@ -67,10 +67,12 @@ class LoopClock:
 
     def advance(self, at_s: float, position: ev.Position, is_first: bool = False) -> None:
         """Record a position. One without a `share` can be timed only if it `is_first` in the run."""
-        before, advances = self.position, self._advances
+        before = self.position
+        advances = self._advances
         if before is not None and (_loop(before) != _loop(position) or position.number < before.number):
             advances.clear()  # Another loop has begun.
-        self.position, self.at_s = position, at_s
+        self.position = position
+        self.at_s = at_s
         if (position.share is not None or is_first) and (not advances or position.done > advances[-1][1]):
             if len(advances) > 2 and advances[-1][0] - advances[-2][0] < 1:
                 advances.pop()  # One a second is enough.
@@ -85,7 +87,8 @@ class LoopClock:
         scope, ratio = ("run", position.done / position.total) if position.total else ("epoch", position.share)
         found = Estimate(position.unit, position.number, position.total, scope, ratio and min(ratio, 1.0))
         if ratio is not None and len(self._advances) > 1:
-            (from_s, before), (until_s, done) = self._advances[0], self._advances[-1]
+            from_s, before = self._advances[0]
+            until_s, done = self._advances[-1]
             unit_s = (until_s - from_s) / (done - before)
             unseen_s = min(self.at_s - until_s, unit_s) if position.share is None else 0.0
             found.seconds_left = max(0.0, ((position.total or position.number) - done) * unit_s - unseen_s)

@@ -63,7 +63,8 @@ class Throughput:
         """Return the rate over `RECENT_S` or more. The time since the last addition counts if it is very long."""
         if len(self._recent) < 2:
             return 0.0
-        (from_s, before), until_s = self._recent[0], now_s - self._start_s
+        from_s, before = self._recent[0]
+        until_s = now_s - self._start_s
         is_stalled = until_s - self.seconds > max(STALLED_S, 2 * (self.seconds - self._recent[-2][0]))
         return per_second(self.examples - before, (until_s if is_stalled else self.seconds) - from_s)
 
@@ -101,10 +102,13 @@ class ProcessTotals:
         self.since_s = self.since_s or event.t
         self.clock.add(event)
         if self.doing == "absent" and isinstance(event, ev.Start | ev.Step):
-            self.doing, self.since_s = "starting", event.t
+            self.doing = "starting"
+            self.since_s = event.t
         match event:
             case ev.Step():
-                self.steps, self.last_step, self.since_s = self.steps + 1, event, event.t
+                self.steps += 1
+                self.last_step = event
+                self.since_s = event.t
                 for key in self.spent_s:
                     self.spent_s[key] += getattr(event, key)
                 used = 0.0 if event.discarded else event.examples
@@ -113,17 +117,21 @@ class ProcessTotals:
                 self.loss = event.values["loss"]
                 self.not_finite += self.loss is None
             case ev.Now() if event.doing != self.doing:
-                self.doing, self.since_s = event.doing, event.t
+                self.doing = event.doing
+                self.since_s = event.t
             case ev.Resume():
-                self.doing, self.since_s = "absent", event.t
+                self.doing = "absent"
+                self.since_s = event.t
             case ev.Pipeline():
                 self.pipeline = event
             case ev.End():
                 self.ends.append(event)
-                self.doing, self.since_s = "finished", event.t
+                self.doing = "finished"
+                self.since_s = event.t
             case ev.Error():
                 self.error = self.error or event
-                self.doing, self.since_s = event.outcome, event.t
+                self.doing = event.outcome
+                self.since_s = event.t
 
 
 class RunTotals:
@@ -140,14 +148,18 @@ class RunTotals:
 
     def __init__(self, start_s: float = 0.0) -> None:
         self.processes = defaultdict[str, ProcessTotals](ProcessTotals)
-        self.job, self.network = ev.Job(0.0), ""
+        self.job = ev.Job(0.0)
+        self.network = ""
         self.machine_bytes = 0
         self.plan: ev.Plan | None = None
-        self.updates, self.applied = 0, Throughput(start_s)
+        self.updates = 0
+        self.applied = Throughput(start_s)
         self.applied_weight = Throughput(start_s)
         self.versions: dict[int, int] = {}
         self.earlier_updates = 0
-        self.staleness, self.discards, self.discarded = Counter[int](), Counter[int](), Counter[str]()
+        self.staleness = Counter[int]()
+        self.discards = Counter[int]()
+        self.discarded = Counter[str]()
         self.left: dict[int, ev.Leave] = {}
         self.epochs: list[ev.Epoch] = []
         self.missing_data: set[int] = set()
@@ -183,7 +195,8 @@ class RunTotals:
             case ev.MissingData():
                 self.missing_data.add(event.worker)
             case ev.TrainingStage():
-                self.earlier_updates, self.versions = self.earlier_updates + sum(self.versions.values()), {}
+                self.earlier_updates += sum(self.versions.values())
+                self.versions = {}
             case ev.MachineTraffic():
                 self.machine_bytes = event.nbytes
             case ev.Plan():
@@ -198,7 +211,8 @@ class RunTotals:
     def _add_update(self, update: ev.Update) -> None:
         self.updates += 1
         self.versions[update.optimizer_index] = update.version
-        used, examples = self._used[update.optimizer_index], update.examples
+        used = self._used[update.optimizer_index]
+        examples = update.examples
         self.applied.add(update.t, update.optimizer_index, sum(examples))
         self.applied_weight.add(update.t, update.optimizer_index, sum(each.weight for each in update.contributions))
         for contribution, count in zip(update.contributions, examples, strict=True):

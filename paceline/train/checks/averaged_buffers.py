@@ -45,7 +45,9 @@ class AveragedBufferCheck:
     """
 
     def __init__(self, report: Report, wait: Callable[[], object], can_trace: bool = True) -> None:
-        self._report, self._wait, self._can_trace = report, wait, can_trace
+        self._report = report
+        self._wait = wait
+        self._can_trace = can_trace
         self._traces: dict[str, MeanTrace] = {}
         """The buffers that have differed, while the next forward pass shows whether they are running means."""
         self._names: list[str] = []
@@ -55,9 +57,12 @@ class AveragedBufferCheck:
         """Start a training phase."""
         self.on_finish()
         names = [name for name in names if not BATCH_NORM.search(name)]
-        self._model, self._writes = model, BufferWrites(model, names)
-        self._averages, self._first_check = 0, 1
-        self._names, self._last_writes = names, dict.fromkeys(names, 0)
+        self._model = model
+        self._writes = BufferWrites(model, names)
+        self._averages = 0
+        self._first_check = 1
+        self._names = names
+        self._last_writes = dict.fromkeys(names, 0)
 
     @contextlib.contextmanager
     def averaging(self) -> Iterator[None]:
@@ -85,7 +90,8 @@ class AveragedBufferCheck:
                 self._warn(name)
 
     def close(self) -> None:
-        traces, self._traces = self._traces, {}
+        traces = self._traces
+        self._traces = {}
         for trace in traces.values():
             trace.close()
 
@@ -97,7 +103,8 @@ class AveragedBufferCheck:
         return self._can_trace and is_plain and can_trace(self._model, self._owner(name))
 
     def _warn(self, name: str) -> None:
-        self._has_warned, buffer = True, self._writes.buffer(name)
+        self._has_warned = True
+        buffer = self._writes.buffer(name)
         is_averaged = buffer is None or buffer.is_floating_point() or buffer.is_complex()
         self._report(DIFFERS.format(name, "averages them" if is_averaged else "keeps only one"), self._fix(name))
 
@@ -136,7 +143,8 @@ class BlendedMaskCheck:
     """Checks pruning masks where workers average them some time after their steps, and warns at most once."""
 
     def __init__(self, report: Report, model: nn.Module, names: Iterable[str]) -> None:
-        self._report, self._version = report, -1
+        self._report = report
+        self._version = -1
         self._writes = BufferWrites(model, [name for name in names if name.endswith("mask")])
         self._checks_left: dict[str, int] = {}
         self._chosen: dict[str, Tensor] = {}
@@ -148,11 +156,14 @@ class BlendedMaskCheck:
             if (mask := self._writes.buffer(name)) is not None and not mask.is_floating_point():
                 self._chosen[name] = mask.clone()
             self._checks_left[name] = CHECKED_AVERAGES if self._is_intact(name) else 0
-        is_new, self._version = version != self._version, version
+        is_new = version != self._version
+        self._version = version
         for name in [name for name, left in self._checks_left.items() if left and is_new]:
             self._checks_left[name] -= 1
             if not self._is_intact(name):
-                self._writes, self._checks_left, self._chosen = BufferWrites(nn.Module(), ()), {}, {}
+                self._writes = BufferWrites(nn.Module(), ())
+                self._checks_left = {}
+                self._chosen = {}
                 self._report(BLENDED_MASK[0].format(name), BLENDED_MASK[1])
                 return
 

@@ -12,7 +12,8 @@ STEPS_WITHOUT_LOADER = 10
 STEPS_AFTER_LOADER = 3
 """A script may make fewer steps than this after a pass over its loader, for example on its last micro-batches."""
 
-SCANNED_ON_CPU, SCANNED_ON_DEVICE = 1000, 10
+SCANNED_ON_CPU = 1000
+SCANNED_ON_DEVICE = 10
 """How many batches are searched for padding. Reading a tensor on a GPU stalls the host."""
 
 BYPASSED = (
@@ -54,11 +55,13 @@ class LoaderCheck:
 
     def on_step(self, is_iterating: bool, optimizer_index: int = 0) -> None:
         """Count a step of an optimizer, made inside or outside a loop over the prepared loader."""
-        drawn, self._unstepped = self._unstepped, 0
+        drawn = self._unstepped
+        self._unstepped = 0
         if not self.is_active:
             return
         if is_iterating:
-            self._has_trained, self._held = True, max(self._held, drawn - 1)
+            self._has_trained = True
+            self._held = max(self._held, drawn - 1)
         elif self._has_trained:
             self._held = max(self._held, drawn - 1)
             self._steps_after[optimizer_index] += 1

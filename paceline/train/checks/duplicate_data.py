@@ -23,7 +23,8 @@ class InputFingerprint:
         self, models: Sequence[nn.Module], on_inputs: Callable[[Any], None], global_hooks: bool = True
     ) -> None:
         modules = [module for model in models for module in model.modules()]
-        self._models, self._modules = set(map(id, models)), set(map(id, modules))
+        self._models = set(map(id, models))
+        self._modules = set(map(id, modules))
         self._on_inputs = on_inputs
         self._steps = 0
         self.first_rows = 0
@@ -40,7 +41,9 @@ class InputFingerprint:
         input must change between steps: a constant, such as position indices, says nothing about the data.
         """
         found = self._of_model or (self._of_layer if self._of_layer != self._previous_of_layer else "")
-        self._of_model, self._of_layer, self._previous_of_layer = "", "", self._of_layer
+        self._previous_of_layer = self._of_layer
+        self._of_model = ""
+        self._of_layer = ""
         self._steps += 1
         if self._steps >= STEPS_COMPARED:
             self.close()

@@ -52,7 +52,9 @@ class FetchOrderCheck:
     def on_step(self) -> None:
         self._steps += 1
         self.is_active &= self._steps <= CHECKED_STEPS
-        self._after_step, self._before_batch, self._is_late = _next_node_number(), range(0), False
+        self._after_step = _next_node_number()
+        self._before_batch = range(0)
+        self._is_late = False
 
     def on_batch(self, _: Any) -> None:
         if self.is_active and self._after_step is not None:
@@ -64,7 +66,8 @@ class FetchOrderCheck:
 
     def before_backward(self, loss: Any) -> None:
         self._is_late = self._after_step is not None
-        numbers, self._before_batch = self._before_batch, range(0)
+        numbers = self._before_batch
+        self._before_batch = range(0)
         if numbers and isinstance(loss, Tensor) and _has_node_in(loss, numbers):
             self._count()
 

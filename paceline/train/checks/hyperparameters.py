@@ -38,7 +38,10 @@ class SettingsRecorder:
     def __init__(
         self, context: WorkerContext, model: nn.Module, optimizer: Optimizer, index: int, window: Window
     ) -> None:
-        self._context, self._optimizer, self._index, self._window = context, optimizer, index, window
+        self._context = context
+        self._optimizer = optimizer
+        self._index = index
+        self._window = window
         owner = f"optimizer {index}" if index else "the optimizer"
         groups = optimizer.param_groups
         self._keys = {
@@ -66,7 +69,9 @@ class SettingsRecorder:
 
     def on_step(self, is_shared: bool) -> None:
         """Record the settings of the step that is about to be exchanged. It `is_shared` if it averages all workers."""
-        context, window, groups = self._context, self._window, self._optimizer.param_groups
+        context = self._context
+        window = self._window
+        groups = self._optimizer.param_groups
         steps = context.exchange.steps[self._index]
         now = steps, context.exchange.version, context.epoch + pace.position / (pace.share + 1)
         values = [groups[number].get(key) for number, key in self._plain_keys]
@@ -75,8 +80,10 @@ class SettingsRecorder:
             self._since = [now] * len(values)
         elif values != self._values:
             self._end_changed(values, now)
-        self._values, self._last = values, now
-        is_due, is_next = (number := check_number(steps)) > self._number, check_number(steps + 1) > number
+        self._values = values
+        self._last = now
+        is_due = (number := check_number(steps)) > self._number
+        is_next = check_number(steps + 1) > number
         edited = context.exchange.edited_parameters() if is_shared and (is_due or is_next) else {}
         if is_due:
             self._number = number
@@ -92,7 +99,8 @@ class SettingsRecorder:
                 is_steady = self._since[index] is not self._last
                 if is_steady or self._was_steady[index]:
                     self._ended.append(self._span({self._names[index]: old}, self._since[index]))
-                self._since[index], self._was_steady[index] = now, is_steady
+                self._since[index] = now
+                self._was_steady[index] = is_steady
 
     def _read_now(self) -> Iterator[tuple[str, Any]]:
         for number, key in self._tensor_keys:
@@ -116,7 +124,8 @@ class SettingsRecorder:
         self._ended.clear()
 
     def _span(self, values: dict[str, Any], first: m.Clocks) -> m.Span:
-        margin, last = min(0.5, UNEVEN_BATCHES / (pace.share + 1)) if pace.was_uneven else 0.0, self._last
+        margin = min(0.5, UNEVEN_BATCHES / (pace.share + 1)) if pace.was_uneven else 0.0
+        last = self._last
         plain = {name: _plain(value) for name, value in values.items()}
         return m.Span(plain, (first[0], first[1], first[2] + margin), (last[0], last[1], last[2] - margin))
 

@@ -19,7 +19,8 @@ from paceline.train.optim.loss_scaling import local
 from paceline.train.resume import object_registry
 from paceline.utils.torch_private import backward_hooks, get_version
 
-FIRST_STEPS, THEN_EVERY = 10, 100
+FIRST_STEPS = 10
+THEN_EVERY = 100
 """The steps in which values are compared. All steps compare version counters, which miss writes through `.data`."""
 
 SAMPLED_ELEMENTS = 256
@@ -94,7 +95,8 @@ class ConstantFactors:
         if old.is_complex() or old.shape != new.shape:
             return False
         tolerance = max(1e-5, 4 * torch.finfo(old.dtype).eps)
-        old, new = old.cpu().double(), new.cpu().double()
+        old = old.cpu().double()
+        new = new.cpu().double()
         if not (old[0].isfinite() and (old[0] or new[0])):
             return True
         factor = float(new[0] / old[0])
@@ -115,14 +117,16 @@ class LocalGradientCheck:
     def __init__(self, step: Callable[[], int], report: Report) -> None:
         self.is_active = self._has_passed = self._is_clipped = False
         self._warned: set[tuple[str, str]] = set()
-        self._step, self._report = step, report
+        self._step = step
+        self._report = report
         self._parameters: Sequence[Mapping[str, nn.Parameter]] = ()
         self._snapshots: dict[int, Snapshot] = {}
         self._weight_norms: dict[str, Tensor] = {}
         self._factors = ConstantFactors()
 
     def watch(self, parameters: Sequence[Mapping[str, nn.Parameter]]) -> None:
-        self._parameters, self.is_active = parameters, True
+        self._parameters = parameters
+        self.is_active = True
         self._factors = ConstantFactors()
         self.forget()
 
@@ -139,7 +143,8 @@ class LocalGradientCheck:
         return _is_checked(self._step()) or self._factors.needs_values
 
     def after_backward(self) -> None:
-        self._has_passed, self._is_clipped = True, False
+        self._has_passed = True
+        self._is_clipped = False
         self.record_gradients()
         if self._compares_values:
             before = self._weight_norms

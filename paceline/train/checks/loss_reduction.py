@@ -10,13 +10,15 @@ from paceline.train.checks.local_gradients import Report
 from paceline.utils.torch_private import saved_argument, saves_argument
 
 ARITHMETIC = ("AddBackward", "SubBackward", "MulBackward", "DivBackward", "ToCopyBackward", "CloneBackward")
-MEAN, SUM = 1, 2
+MEAN = 1
+SUM = 2
 """ATen's codes for `reduction`."""
 
 SCALE_INVARIANT = (optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RMSprop, optim.Adagrad)
 MAX_EPS = 1e-6
 
-CHECKED_ON_CPU, CHECKED_ON_DEVICE = 100, 10
+CHECKED_ON_CPU = 100
+CHECKED_ON_DEVICE = 10
 """How many backward passes are read. Reading a divisor on a GPU stalls the host."""
 
 SUMMED = (
@@ -37,7 +39,8 @@ class Term(NamedTuple):
 
 
 def _terms(loss: Tensor, reads_factors: bool) -> Iterator[Term]:
-    pending, visited = [Term(loss.grad_fn, 1.0 if reads_factors else None)], set()
+    pending = [Term(loss.grad_fn, 1.0 if reads_factors else None)]
+    visited = set()
     while pending:
         node, factor = term = pending.pop()
         if node is None or node in visited:
@@ -99,7 +102,8 @@ class ReductionCheck:
     """Warns about a summed loss, and about a weighted mean whose weight the script has not stated."""
 
     def __init__(self, is_active: bool, report: Report) -> None:
-        self._is_active, self._report = is_active, report
+        self._is_active = is_active
+        self._report = report
         self._passes = 0
         self._summed: set[float] = set()
         self._other_rows: set[int] = set()
@@ -141,14 +145,17 @@ class ReductionCheck:
             needs_weight: Whether the script has stated no weight.
             ignores_scale: Whether a loss that consists only of sums over the batch gives one process's step.
         """
-        self._first_examples, self._most_examples = self._first_examples or examples, max(self._most_examples, examples)
+        self._first_examples = self._first_examples or examples
+        self._most_examples = max(self._most_examples, examples)
         if self._is_weighted and needs_weight:
             self._report(*WEIGHTED)
         is_mean = all(factor < 1 and _is_whole(1 / (factor * examples)) for factor in self._summed if examples)
         is_mean |= examples == 1 < self._most_examples  # Dividing by a short batch's length of 1 leaves a sum.
         if not (is_mean or (ignores_scale and self._other_rows <= {examples})):
             self._report(*SUMMED)
-        self._summed, self._other_rows, self._is_weighted = set(), set(), False
+        self._summed = set()
+        self._other_rows = set()
+        self._is_weighted = False
 
 
 def _is_whole(number: float) -> bool:

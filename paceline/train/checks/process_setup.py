@@ -31,7 +31,8 @@ _INSTALLED = (os.path.join(sysconfig.get_path("stdlib"), ""), os.path.join(Path(
 
 def describe_setup(data: m.DataSample | None, may_differ: bool = False) -> m.Setup:
     """Return this process's setup, with the modules that it has imported so far."""
-    files, versions = {}, {}
+    files = {}
+    versions = {}
     for name, module in sorted(sys.modules.copy().items()):
         if not issubclass(type(module), ModuleType):
             continue

@@ -24,7 +24,8 @@ class RandomNumberCheck:
 
     def __init__(self) -> None:
         self.is_active = False
-        self._steps, self._epoch = 0, -1
+        self._steps = 0
+        self._epoch = -1
         self._hashes: dict[str, str] = {}
         self._draws = Counter[str]()
 
@@ -32,10 +33,12 @@ class RandomNumberCheck:
         """After the last checked step, return the state's hash for each generator that the steps draw from."""
         if not self.is_active:
             return {}
-        before, self._hashes = self._hashes, _hashes()
+        before = self._hashes
+        self._hashes = _hashes()
         if epoch == self._epoch:
             self._draws.update(name for name, old in before.items() if self._hashes[name] != old)
-        self._steps, self._epoch = self._steps + 1, epoch
+        self._steps += 1
+        self._epoch = epoch
         self.is_active = self._steps < CHECKED_STEPS
         drawn = () if self.is_active else (name for name, count in self._draws.items() if count >= MIN_DRAWS)
         return {name: self._hashes[name] for name in drawn}

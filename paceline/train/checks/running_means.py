@@ -67,7 +67,8 @@ class MeanTrace(TorchFunctionMode):
         self._depth += 1
         if self._depth == 1:
             inputs = [each for each in trees.dense_tensors((args, kwargs)) if each.ndim]
-            self._rows, self._kinds = len(inputs[0]) if inputs else 0, WeakIdKeyDictionary()
+            self._rows = len(inputs[0]) if inputs else 0
+            self._kinds = WeakIdKeyDictionary()
             for each in inputs:
                 self._set(each, Kind.ROWS if len(each) == self._rows else Kind.OTHER)
             self.__enter__()

@@ -22,7 +22,8 @@ class ScheduleLengthCheck:
 
     def __init__(self, optimizer: torch.optim.Optimizer, whole: int, share: int, other_fix: str = "") -> None:
         self._other_fix = other_fix
-        self._whole, self._share = whole, share
+        self._whole = whole
+        self._share = share
         self._steps = 0
         self._accumulation = 1
         self._known: list[tuple[Any, int]] = []
@@ -35,7 +36,8 @@ class ScheduleLengthCheck:
         self._steps += 1
         if self._steps != PROBED_STEPS or not self._known:
             return
-        known, self._known = self._known, []
+        known = self._known
+        self._known = []
         whole, share = (-(-batches // self._accumulation) for batches in (self._whole, self._share))
         if not whole > share >= PROBED_STEPS:
             return
@@ -53,8 +55,10 @@ class ScheduleLengthCheck:
 
     def _is_whole_epochs(self, steps: float) -> bool:
         """Whether `steps` covers whole unprepared epochs. Scripts round up or down, for each epoch or for the run."""
-        batches, size = self._whole, self._accumulation
-        down, up = batches // size, -(-batches // size)
+        batches = self._whole
+        size = self._accumulation
+        down = batches // size
+        up = -(-batches // size)
         if steps < down or steps % 1:
             return False
         rest = steps * size % batches

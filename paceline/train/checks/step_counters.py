@@ -31,7 +31,9 @@ class StepCounterCheck:
     """
 
     def __init__(self, rank: int, steps: Callable[[], int], report: Report) -> None:
-        self._rank, self._steps, self._report = rank, steps, report
+        self._rank = rank
+        self._steps = steps
+        self._report = report
         self._readings: list[dict[str, Any]] = []
         self._read_at = -1
         self._is_done = False
@@ -45,11 +47,13 @@ class StepCounterCheck:
     def on_batch(self, _: Any) -> None:
         if not self._readings or self._steps() == self._read_at:
             return
-        self._read_at, readings = self._steps(), self._readings
+        self._read_at = self._steps()
+        readings = self._readings
         readings.append(self._read())
         name = next((name for name in readings[0] if _follows_steps([each.get(name) for each in readings])), None)
         if name or len(readings) == READINGS:
-            self._readings, self._is_done = [], True
+            self._readings = []
+            self._is_done = True
         if name:
             self._report(MISSED_STEP[0].format(self._rank, name), MISSED_STEP[1])
 

@@ -36,7 +36,8 @@ class UnpatchedChecks:
     """Observes one worker through hooks on its own parameters and prepared optimizers."""
 
     def __init__(self, context: WorkerContext, clipper: Clipper, optimizers: Sequence[Optimizer]) -> None:
-        self._context, self._clipper = context, clipper
+        self._context = context
+        self._clipper = clipper
         self._rates: dict[Optimizer, list[float]] = {}
         self._has_batch_schedule = False
         versions: dict[int, int] = {}  # parameter hooks must not reference the model, or it is never freed
@@ -54,7 +55,8 @@ class UnpatchedChecks:
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         job = self._context.job
         rates = [float(group["lr"]) for group in optimizer.param_groups if "initial_lr" in group]
-        previous, self._rates[optimizer] = self._rates.get(optimizer, rates), rates
+        previous = self._rates.get(optimizer, rates)
+        self._rates[optimizer] = rates
         self._has_batch_schedule |= pace.seen > 1 and rates != previous
         if rates and any(job.saves) and not object_registry.schedulers(optimizer):
             _warn(UNSAVED)

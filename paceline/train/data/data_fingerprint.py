@@ -256,7 +256,8 @@ def _stored_tensors(data: Any) -> dict[str, torch.Tensor]:
 
 def _block_summaries(rows: torch.Tensor) -> list[m.Summary]:
     """Sum each block with weights of both signs, so that rounding errors cancel and one changed element shows."""
-    summaries, weights = [], torch.empty(0, device="cpu")
+    summaries = []
+    weights = torch.empty(0, device="cpu")
     coarseness = max(1.0, 1e6 * torch.finfo(rows.dtype).eps) if rows.is_floating_point() else 1e-6
     for block in range(BLOCKS):
         part = rows.detach()[len(rows) * block // BLOCKS : len(rows) * (block + 1) // BLOCKS]

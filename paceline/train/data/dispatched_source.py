@@ -37,7 +37,8 @@ class DispatchedSource(BatchSource):
     """
 
     def __init__(self, loader: Any, sampling: Sampling, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
-        inner, ranks = copy_loader(loader)[1], (client.rank, share.rank)
+        inner = copy_loader(loader)[1]
+        ranks = (client.rank, share.rank)
         self._has_processes = inner.num_workers > 0
         seeding = {"worker_init_fn": functools.partial(_seed_process, ranks, inner.worker_init_fn)}
         super().__init__(drawing_from(loader, sampling, self._draw, **(seeding if any(ranks) else {})))
@@ -45,7 +46,10 @@ class DispatchedSource(BatchSource):
         self.rounds = 0
         self.workers = 1
         self._share = share
-        self._original, self._sampling, self._job_seed, self._client = loader, sampling, seed, client
+        self._original = loader
+        self._sampling = sampling
+        self._job_seed = seed
+        self._client = client
         self._epoch = self._shuffled_epoch = -1
         self._order_message = m.EpochOrder(-1, 0)
         self._order: Sequence[Any] = ()
@@ -75,7 +79,8 @@ class DispatchedSource(BatchSource):
             return iter(copy_loader(self.loader)[0])  # the loader itself is exhausted
         if epoch != self._epoch:
             self._epoch = epoch
-            self._granted, self._reached = [], 0
+            self._granted = []
+            self._reached = 0
             self._count_epoch()
         elif self.draws.is_enabled and self._was_drawn:
             return self._draw_after_peek()
@@ -127,7 +132,8 @@ class DispatchedSource(BatchSource):
         return grant, examples
 
     def find_filler(self, read: int) -> Callable[[], Any] | None:
-        examples, size = len(self._order), self.spec.batch
+        examples = len(self._order)
+        size = self.spec.batch
         rounds = self.rounds
         if examples != self.spec.examples:  # The sampler's length has changed.
             rounds = batches_per_epoch(examples, [size] * self.workers, self.spec.drop_last, is_even=True)
@@ -165,11 +171,13 @@ class DispatchedSource(BatchSource):
         """Yield the assigned batches in the sampler's format."""
         self._was_drawn = True
         self._shuffle_if_due()
-        replayed, self._replayed = self._replayed, []
+        replayed = self._replayed
+        self._replayed = []
         for ranges in replayed:
             yield self._items(ranges)[0]
         while (granted := self._next_grant()) is not None:
-            (items, is_filler), self.speed = self._items(granted.ranges), granted.speed
+            items, is_filler = self._items(granted.ranges)
+            self.speed = granted.speed
             count = len(items) if isinstance(items, list | tuple) else None
             self._prefetched.append((granted.grant, 0 if is_filler else count, granted.assigned))
             yield items
@@ -206,7 +214,8 @@ class DispatchedSource(BatchSource):
 
     def _next_grant(self) -> m.Batch | None:
         if self._reassigned is not None:
-            granted, self._reassigned = self._reassigned, None
+            granted = self._reassigned
+            self._reassigned = None
             return granted
         began_s = time.perf_counter()
         assigned = self._client.run(self._client.protocol.next_batch(self._order_message))

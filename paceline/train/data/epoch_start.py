@@ -23,7 +23,8 @@ class EpochStart:
 
     def __init__(self, loader: Any, is_shared: bool = False) -> None:
         self.random: rng_state.States = {}
-        self._loader, self._is_shared = loader, is_shared
+        self._loader = loader
+        self._is_shared = is_shared
         self._state: dict[str, Any] = {}
         self._encoded = b""
         self.must_repeat = False
@@ -40,7 +41,8 @@ class EpochStart:
 
     def record(self, epoch: int, is_open: bool = False) -> None:
         """Call this before each pass. If the loader `is_open` after a peek, its generators have shuffled already."""
-        self.random, self._encoded = rng_state.states(), b""
+        self.random = rng_state.states()
+        self._encoded = b""
         if not is_open:
             states = [generators.get_state(each) for each in self._generators]
             self._state = {"epoch": epoch, "shared": self._is_shared, "kinds": self._kinds, "generators": states}
@@ -64,7 +66,8 @@ class EpochStart:
                 if self.must_repeat:
                     raise error
                 notice(str(error))
-            self._state, self._encoded = self._state | {"first": first}, b""
+            self._state = self._state | {"first": first}
+            self._encoded = b""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the "start" of a checkpoint's position, which has the global states as "began"."""

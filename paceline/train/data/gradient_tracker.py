@@ -39,8 +39,10 @@ class GradientTracker:
     """Observes the backward passes that reach one optimizer's parameters and sparse tables."""
 
     def __init__(self, parameters: Iterable[nn.Parameter], tables: SparseArrivals) -> None:
-        self._parameters, self._tables = list(parameters)[::-1], tables
-        self._arrivals, self._seen = ArrivalCounter(), 0
+        self._parameters = list(parameters)[::-1]
+        self._tables = tables
+        self._arrivals = ArrivalCounter()
+        self._seen = 0
         self._witness: tuple[Tensor, Tensor] | None = None
         self._clipped: tuple[int, tuple[Tensor, Tensor] | None] | None = None
         for parameter in self._parameters:
@@ -53,7 +55,8 @@ class GradientTracker:
 
     def new_passes(self) -> int:
         """Return the number of backward passes that reached them since the last call."""
-        before, self._seen = self._seen, self._arrivals.value + self._tables.arrivals
+        before = self._seen
+        self._seen = self._arrivals.value + self._tables.arrivals
         passes = max(self._arrivals.by_parameter.values(), default=self._seen - before)
         self._arrivals.by_parameter.clear()
         return passes

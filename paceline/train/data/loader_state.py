@@ -36,7 +36,8 @@ class LoaderBookmarks:
 
     def __init__(self, loader: Any, spacing: int = 1) -> None:
         self.is_recording = False
-        self._wrapper, self._spacing = loader, spacing
+        self._wrapper = loader
+        self._spacing = spacing
         self._loader = loader = getattr(loader, "__dict__", {}).get(WRAPPED, loader)
         self._data: Any = loader.dataset if isinstance(loader, DataLoader) else loader
         self._owner: Any = None if getattr(self._wrapper, "skip_batches", 0) else _owner_of_state(loader)
@@ -132,7 +133,8 @@ class LoaderBookmarks:
 
     def _restarted(self, random: Mapping[str, Any], batches: Iterator[Any]) -> Iterator[Any]:
         """Yield the pass after a resumed one. Some loaders start every pass at a loaded state until it is undone."""
-        after_load, self._after_load = self._after_load, b""
+        after_load = self._after_load
+        self._after_load = b""
         batch = next(batches, END)
         if batch is not END and self._state() == after_load:
             self._unload(random)
@@ -170,7 +172,9 @@ class _Opener:
     """Stands in for the loader inside `wrapper` until that starts its pass."""
 
     def __init__(self, wrapper: Any, loader: Any, open_pass: Callable[[], tuple[int, Iterator[Any]]]) -> None:
-        self._wrapper, self._loader, self._open_pass = wrapper, loader, open_pass
+        self._wrapper = wrapper
+        self._loader = loader
+        self._open_pass = open_pass
         self.skipped = 0
 
     def __iter__(self) -> Iterator[Any]:

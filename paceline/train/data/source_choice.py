@@ -54,7 +54,8 @@ def make_source(
         if world * share.ranks > 1 and _holds_iterator(loader) and not _samples_a_share(loader, world * share.ranks):
             return StridedSource(loader, rank, world, seed, client, share)
         return EndlessSource(loader, rank, world, seed, client, share)
-    count, what = sampling.count(seed) or 0, "batches" if sampling.yields_batches else "examples"
+    count = sampling.count(seed) or 0
+    what = "batches" if sampling.yields_batches else "examples"
     if count < world:
         raise DataError(f"the dataset has {count} {what} for {world} workers", "use fewer workers or more data")
     batch = sampling.batch * share.ranks

@@ -42,10 +42,14 @@ class StridedSource(BatchSource):
     def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
         super().__init__(loader)
         self.start = EpochStart(loader, is_shared=True)
-        self._rank, self._world, self._seed, self._client = rank, world, seed, client
+        self._rank = rank
+        self._world = world
+        self._seed = seed
+        self._client = client
         self._epoch = -1
         self._skipped = 0
-        self._share, self._readers = share, world * share.ranks
+        self._share = share
+        self._readers = world * share.ranks
         self.bookmarks = LoaderBookmarks(loader, spacing=self._readers)
         self._fillers: deque[bool] = deque()
         self._rest: Iterator[Any] = iter(())
@@ -69,7 +73,9 @@ class StridedSource(BatchSource):
 
     def _worker_batches(self, epoch: int) -> Iterator[Any]:
         if not self.is_open(epoch):
-            self._epoch, self._rest, self._peeked = epoch, self._read(epoch), []
+            self._rest = self._read(epoch)
+            self._epoch = epoch
+            self._peeked = []
         yield from list(self._peeked or ())
         for batch in self._rest:
             if self._peeked is not None:
@@ -105,8 +111,11 @@ class StridedSource(BatchSource):
         self._skipped = batches
 
     def _read(self, epoch: int) -> Iterator[Any]:
-        first, self._skipped, self._offset = self._skipped, 0, self._offset if self._skipped else 0
-        seed, on_start = self._seed * SEEDS_PER_JOB + epoch, functools.partial(self._on_start, epoch)
+        first = self._skipped
+        self._offset = self._offset if self._skipped else 0
+        self._skipped = 0
+        seed = self._seed * SEEDS_PER_JOB + epoch
+        on_start = functools.partial(self._on_start, epoch)
         stream = read_shared(self.bookmarks, epoch, seed, first, on_start, self.draws)
         self._round_start = END
         for turn, batch in zip(itertools.cycle(range(self._world)), stream):
@@ -140,7 +149,9 @@ class EndlessSource(BatchSource):
     def __init__(self, loader: Any, rank: int, world: int, seed: int, client: Client, share: FsdpSlice = WHOLE) -> None:
         copy, inner = copy_loader(loader)
         super().__init__(copy)
-        self._original, self._readers, self._epoch = loader, world * share.ranks, 0
+        self._original = loader
+        self._readers = world * share.ranks
+        self._epoch = 0
         self._was_drawn = False
         sampler = getattr(inner, name := Sampling.of(inner).name)
         self._indices = indices = StridedSource(sampler, rank, world, seed, client, share)

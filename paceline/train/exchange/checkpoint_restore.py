@@ -26,9 +26,11 @@ def restore_replica(
     archive: FrozenArchive | None = None,
 ) -> None:
     """Restore weights, buffers and optimizer state. Raises SaveError if the checkpoint lacks any of them."""
-    spec, unchanged = replica.spec, set[int]()
+    spec = replica.spec
+    unchanged = set[int]()
     if archive is not None:
-        saved.download, unchanged = archive.download, archive.unchanged(replica.layout)
+        saved.download = archive.download
+        unchanged = archive.unchanged(replica.layout)
     for chunk in replica.layout.chunks:
         ranges = chunk.ranges(spec)
         if chunk.index not in unchanged or any(saved.overrides(*span) for span in ranges):

@@ -51,7 +51,8 @@ class FrozenArchive:
 
     def with_digests(self, register: m.Register) -> m.Register:
         """Add the model's current hashes and this worker's location to its registration."""
-        client, replica = self._client, self._replica
+        client = self._client
+        replica = self._replica
         near = tuple(filter(client.is_local, range(replica.layout.shards)))
         cores = torch.get_num_threads() if client.devices is None else 1
         return msgspec.structs.replace(
@@ -66,7 +67,8 @@ class FrozenArchive:
 
     def download(self, path: Path) -> None:
         """Copy the archive of the resumed checkpoint from server 0 to `path`."""
-        client, part = self._client, checkpoint_folder.load(path.parent).part(ARCHIVE)
+        client = self._client
+        part = checkpoint_folder.load(path.parent).part(ARCHIVE)
         downloader = Downloader(client.send, lambda: client.wait_for(m.FileData))
         client.retry(lambda: downloader.fetch(part, path.parent))
 
@@ -84,7 +86,8 @@ class FrozenArchive:
         """Return the problem, if there is one."""
         tensors = self._replica.named_tensors()
         frozen = {name: tensors[name] for name in archivable(self._replica.spec) if name not in references.tensors}
-        folder, header = self._client.folder, references.metadata or header_reserve(tensors)
+        folder = self._client.folder
+        header = references.metadata or header_reserve(tensors)
         try:
             folder.store(ARCHIVE, lambda file: write_tensors(frozen, file, header, synced=False))
         except SaveError as error:

@@ -24,7 +24,8 @@ class SentGradient:
     def __init__(self, gradient: Tensor, copy: Tensor | None = None, start: int = 0) -> None:
         self.gradient = gradient  # kept, so that no other tensor gets its identity
         self._version = get_version(gradient)
-        self._copy, self._start = copy, start
+        self._copy = copy
+        self._start = start
 
     def keep(self) -> None:
         """Copy the gradient, because writes to it can no longer be tracked."""

@@ -17,9 +17,12 @@ def has_usable_gradient(job: Job, client: Client, replica: Replica, contribution
 
 def report_step(client: Client, contribution: Contribution, step: int, version: int, has_stepped: bool) -> StepResult:
     """Tell the coordinator that the step was applied, or that its batches were skipped."""
-    index, weight, grants = contribution.part, contribution.weight, contribution.grants
+    index = contribution.part
+    weight = contribution.weight
+    grants = contribution.grants
     if has_stepped:
-        given, rows = contribution.given, contribution.examples
+        given = contribution.given
+        rows = contribution.examples
         client.send(
             m.Announce(
                 step, version, weight, grants, (), optimizer_index=index, applied=True, given=given, examples=rows

@@ -31,7 +31,8 @@ class WeightSampler:
     """
 
     def __init__(self, is_enabled: bool, is_stepped_here: bool) -> None:
-        self._is_enabled, self._is_stepped_here = is_enabled, is_stepped_here
+        self._is_enabled = is_enabled
+        self._is_stepped_here = is_stepped_here
         self._number = -1
         self._began: tuple[int, float] | None = None
         self._whole_s: float | None = None
@@ -42,7 +43,8 @@ class WeightSampler:
     def take(self, steps: int, tensors: Sequence[Tensor | None], versions: Sequence[int] = ()) -> m.WeightSample:
         """Make the check that is due after so many steps. A tensor that is None is not compared."""
         self._number = number = check_number(steps)
-        sampled, norms = [], []
+        sampled = []
+        norms = []
         parts = iter(read_all([_spaced_elements(each.detach(), number) for each in tensors if each is not None]))
         for tensor in tensors:
             part = None if tensor is None else next(parts)

@@ -30,7 +30,9 @@ class AccumulationDetector:
         return {"steps": self._steps, "detected": self._is_detected, "stepped": set(self._stepped_in_batch)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._steps, self._is_detected, self._stepped_in_batch = state["steps"], state["detected"], state["stepped"]
+        self._steps = state["steps"]
+        self._is_detected = state["detected"]
+        self._stepped_in_batch = state["stepped"]
 
     def on_batch(self) -> None:
         """Record a new batch. An optimizer that did not step in the last one may have kept its gradients."""

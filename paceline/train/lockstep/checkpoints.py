@@ -59,16 +59,21 @@ class LoopCheckpoints:
     """
 
     def __init__(self, lockstep: Lockstep, library: LibraryState) -> None:
-        self._lockstep, self._library = lockstep, library
+        self._lockstep = lockstep
+        self._library = library
         self._saves = is_resumed = False
         if isinstance(loop := lockstep.loop, RunLoop):
-            self._state, self._loops = loop.state, loop.loops
+            self._state = loop.state
+            self._loops = loop.loops
             self._loops.loader = self
-            self._saves, is_resumed = any(lockstep.worker.job.saves), self._state.is_replaying
+            self._saves = any(lockstep.worker.job.saves)
+            is_resumed = self._state.is_replaying
         self.loader: ShardedLoader | None = None
         """The loader whose completed epochs the script replays. Trainer and Lightning skip them instead."""
         self.saved: dict[str, Any] | None = self._saved_position() if is_resumed else None
-        self._next_vote, self._vote_interval, self._voted_s = 0, 1, time.monotonic()
+        self._next_vote = 0
+        self._vote_interval = 1
+        self._voted_s = time.monotonic()
         self._postponed = 0
         self._does_data_vary = False
         self._is_checked = False
@@ -166,7 +171,8 @@ class LoopCheckpoints:
     def batches(self, loader: ShardedLoader) -> Iterator[Any]:
         """Yield one pass over `loader`, or the rest of the interrupted pass."""
         self._take_fingerprint(loader)
-        saved, ahead = self.saved, self._library.batches_ahead()
+        saved = self.saved
+        ahead = self._library.batches_ahead()
         if saved is not None:
             self._restore_order(loader, saved)
         is_peek = saved is not None and self.loader is not None and self.epoch + 1 < saved["epoch"]
@@ -229,7 +235,8 @@ class LoopCheckpoints:
         step_s = max(time.monotonic() - self._voted_s, 1e-6) / self._vote_interval
         interval = max(1, min(2 * self._vote_interval, int(VOTE_S / step_s)))
         ready, intervals = zip(*lockstep.gather("checkpoint vote", [self._is_ready(), interval]).values(), strict=True)
-        self._vote_interval, self._voted_s = min(intervals), time.monotonic()
+        self._vote_interval = min(intervals)
+        self._voted_s = time.monotonic()
         self._next_vote = lockstep.steps + self._vote_interval
         # A vote may be about the previous checkpoint, whose end has reached every worker only now.
         return all(ready) and all(lockstep.gather("checkpoint", self._is_ready()).values())
@@ -309,7 +316,8 @@ class LoopCheckpoints:
         if saved["world"] == self._lockstep.world and saved["digest"]:  # Otherwise the batches have another size.
             loader.bookmarks.resume_from(saved.get("bookmark"))
         first = loader.first_to_repeat(saved["drawn"])
-        batches, last = loader.read(first), []
+        batches = loader.read(first)
+        last = []
         for index in range(first, saved["drawn"]):
             if index == saved["drawn"] - 1:
                 rng_state.restore(saved["last"])

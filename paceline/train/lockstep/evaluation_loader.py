@@ -59,13 +59,15 @@ class EvaluationLoader(LoaderWrapper):
 
     def __init__(self, loader: Any, lockstep: Lockstep, divides: bool | None, fills: bool = True) -> None:
         super().__init__(loader, lockstep)
-        self.divides, self._fills = divides if lockstep.world > 1 else False, fills
+        self.divides = divides if lockstep.world > 1 else False
+        self._fills = fills
         self._shared_batches = 0
         self._passes = 0
         self._has_told_length = self._has_divided = self._is_whole = False
         self.is_division_optional = False
         """Whether a pass stays undivided if the workers' loaders differ, although `divides` is True."""
-        self._rank, self._world = lockstep.rank, lockstep.world
+        self._rank = lockstep.rank
+        self._world = lockstep.world
 
     @property
     def can_give_each_a_batch(self) -> bool:
@@ -78,7 +80,8 @@ class EvaluationLoader(LoaderWrapper):
         return self._agree("" if sampling is None else f"{sampling.count(0)} in {len(self._loader)}")
 
     def __len__(self) -> int:
-        length, shared = len(self._loader), self._shared_batches
+        length = len(self._loader)
+        shared = self._shared_batches
         if self._is_whole:
             return length
         if not (self.divides or shared):
@@ -89,7 +92,9 @@ class EvaluationLoader(LoaderWrapper):
     def __iter__(self) -> Iterator[Any]:
         lockstep = self._lockstep
         lockstep.synchronize()
-        steps, self._shared_batches, self._passes = lockstep.steps, 0, self._passes + 1
+        steps = lockstep.steps
+        self._shared_batches = 0
+        self._passes += 1
         try:
             for batch, lockstep.evaluated in self._batches():
                 align = functools.partial(lockstep.loop.align, batch)
@@ -101,7 +106,8 @@ class EvaluationLoader(LoaderWrapper):
                     )
         finally:
             lockstep.evaluated = None
-            is_divided, self._is_whole = (self.divides or self._shared_batches) and not self._is_whole, False
+            is_divided = (self.divides or self._shared_batches) and not self._is_whole
+            self._is_whole = False
             lockstep.has_read_in_full = lockstep.world > 1 and not is_divided
 
     def _batches(self) -> Iterator[tuple[Any, EvaluationBatch]]:
@@ -115,7 +121,8 @@ class EvaluationLoader(LoaderWrapper):
     def _agree(self, order: str) -> bool:
         """Return whether other workers make this pass too, in the same order. They are then the ones that divide it."""
         orders = self._lockstep.gather(EVALUATION, order)
-        self._rank, self._world = list(orders).index(self._lockstep.rank), len(orders)
+        self._rank = list(orders).index(self._lockstep.rank)
+        self._world = len(orders)
         if len(set(orders.values())) > 1:
             notice(OWN_DATA)
             return False
@@ -138,7 +145,8 @@ class EvaluationLoader(LoaderWrapper):
             if index == 0 and current.was_gathered and self._has_told_length:
                 notice(UNDIVIDED)
             elif index == 0 and current.was_gathered and self._agree(order):
-                self._shared_batches, self._has_divided = 1, True
+                self._shared_batches = 1
+                self._has_divided = True
                 notice(DIVIDED)
                 return
 
@@ -148,7 +156,8 @@ class EvaluationLoader(LoaderWrapper):
             settings = {"persistent_workers": False} | self._draw_as_plain_command(sampling)
             return _closing(drawing_from(self._loader, sampling, drawn.__iter__, **settings))
 
-        count, order = len(indices), digest(indices)
+        count = len(indices)
+        order = digest(indices)
         if self.divides is None or not self._begin_divided(order):
             with load(range(count)) as batches:
                 yield from _shared(batches) if self._is_whole else self._share_until_gathered(batches, order)

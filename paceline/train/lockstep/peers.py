@@ -42,8 +42,10 @@ class Peers:
     """
 
     def __init__(self, worker: BaseWorker, timeout_s: float = TIMEOUT_S) -> None:
-        self.worker, self.loop = worker, worker.library_loop()
-        self.rank, self.world = self.loop.rank, self.loop.world
+        self.worker = worker
+        self.loop = worker.library_loop()
+        self.rank = self.loop.rank
+        self.world = self.loop.world
         self.timeout_s = timeout_s
         self.steps = 0
         self.helps_writer = self.world == 1 or worker.rank == 0

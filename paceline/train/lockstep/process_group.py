@@ -101,7 +101,9 @@ def provide_process_group(peers: Peers) -> None:
     Raises:
         JobError: The default group is another one, and the job forbids patches.
     """
-    job, cleanup, exists = peers.worker.job, peers.loop.cleanup, dist.is_initialized()
+    job = peers.worker.job
+    cleanup = peers.loop.cleanup
+    exists = dist.is_initialized()
     is_split_otherwise = job.parallel.ranks > 1 and (job.workers > 1 or job.parallel.ranks > job.parallel.fsdp)
     fits = exists and not is_split_otherwise and (dist.get_rank(), dist.get_world_size()) == (peers.rank, peers.world)
     if all(peers.gather("the process group", fits).values()) or (peers.world == 1 and not exists):

@@ -106,8 +106,10 @@ class Lockstep(Peers):
         self._loss_parameters = nn.ParameterList(p for p in stepped if isinstance(p, nn.Parameter) and p not in inside)
         models = [*models, *([self._loss_parameters] if self._loss_parameters else [])]
         self._prepared = list(self.worker.prepare(*models, *optimizers)[len(models) :])
-        self._detector, self._optimizers = AccumulationDetector(len(optimizers)), optimizers
-        self._unweighed, self._ungathered_weight = {}, None
+        self._detector = AccumulationDetector(len(optimizers))
+        self._optimizers = optimizers
+        self._unweighed = {}
+        self._ungathered_weight = None
         for optimizer in itertools.filterfalse(self.steps_with, self._prepared):
             optimizer.register_step_post_hook(self._count_step)
             self._ever_prepared.add(optimizer)
@@ -137,7 +139,8 @@ class Lockstep(Peers):
         return {"steps": self.steps, "synchronized": self._synchronized_at, "detector": self._detector.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.steps, self._synchronized_at = state["steps"], state["synchronized"]
+        self.steps = state["steps"]
+        self._synchronized_at = state["synchronized"]
         self._detector.load_state_dict(state["detector"])
 
     def synchronize(self) -> None:
@@ -195,7 +198,9 @@ class Lockstep(Peers):
 
     def begin_batch(self, batch: BatchInfo) -> None:
         """Name the micro-batch that the next losses are computed from."""
-        self.batch, self._is_counted, self.has_read_in_full = batch, False, False
+        self.batch = batch
+        self._is_counted = False
+        self.has_read_in_full = False
         self.worker.is_filler = not batch.examples
         self.loop.expect_examples(batch.examples)
         self._detector.on_batch()
@@ -208,7 +213,8 @@ class Lockstep(Peers):
 
     def end_batch(self) -> None:
         """Record that the loop is no longer at a batch, which may have been a filler."""
-        self.batch, self.worker.is_filler = BatchInfo(), False
+        self.batch = BatchInfo()
+        self.worker.is_filler = False
         self.loop.expect_examples(None)
 
     def allow_plain_backward(self) -> None:
@@ -223,12 +229,14 @@ class Lockstep(Peers):
         if optimizer not in self._prepared or not self._unweighed:
             return
         index = self._prepared.index(optimizer)
-        sizes, self._unweighed[index] = self._unweighed.get(index), []
+        sizes = self._unweighed.get(index)
+        self._unweighed[index] = []
         if sizes is None or self._is_counted or not _has_gradients(optimizer):
             return
         sizes = sizes or [self.batch.examples]  # This is a further step on one batch.
         self.backward_passes += 1
-        stated, self._stated = self._stated, None
+        stated = self._stated
+        self._stated = None
         if stated is None:
             self.loop.record_unweighted(sum(sizes))
         else:
@@ -258,14 +266,16 @@ class Lockstep(Peers):
         self._unweighed = dict.fromkeys(self._unweighed)
         self.backward_passes += 1
         may_accumulate = self._detector.may_accumulate if accumulation is None else accumulation > 1
-        previous, self._ungathered_weight = self._ungathered_weight, None
+        previous = self._ungathered_weight
+        self._ungathered_weight = None
         is_real = self.batch.examples > 0
         # Nothing is averaged with the one worker of several machines, and another of them may still compute the count.
         needs_count = not self.worker.job.backend.acts_as_one_process
         count = self._stated if self._stated is not None or not needs_count else count_targets(loss)
         self._stated = None
         if count is None and window_tokens is not None:
-            factor, weight = is_real * window_scale, window_tokens / (accumulation or 1)
+            factor = is_real * window_scale
+            weight = window_tokens / (accumulation or 1)
         else:
             if count is None and self.batch.is_padded and self.world > 1:
                 notice(PADDED)
@@ -278,7 +288,8 @@ class Lockstep(Peers):
                 if accumulation is None and len(set(earlier)) > 1:
                     notice(LATE_ACCUMULATION.format(steps=self.steps))
                 mean = sum(counts) / len(counts)
-                factor, weight = weight / mean if mean else 0.0, mean
+                factor = weight / mean if mean else 0.0
+                weight = mean
             elif not may_accumulate:
                 self._ungathered_weight = weight
         self.loop.record_batch(weight, 0 if self._is_counted else self.batch.examples, self.batch.length)

@@ -106,7 +106,8 @@ class Window:
     def close(self) -> tuple[dict[str, Tensor], float]:
         """Return the mean by parameter name and its weight, and start the next window."""
         found = self._mean, self.weight
-        self._mean, self.weight = {}, 0.0
+        self._mean = {}
+        self.weight = 0.0
         return found
 
     def put_back(self, gradients: Mapping[str, Tensor]) -> None:

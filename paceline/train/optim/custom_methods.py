@@ -54,7 +54,8 @@ class OptimizerMethods:
             OptimizerError: The method could use this worker's own gradient, the servers run a copy of the optimizer,
                 or the method moves weights by state that differs between workers.
         """
-        optimizer, is_mode = self._optimizer, name in ("train", "eval")
+        optimizer = self._optimizer
+        is_mode = name in ("train", "eval")
         what = f"{type(optimizer).__name__}.{name}()"
         if not is_mode and self._has_new_gradients():
             raise _own_gradient(what)

@@ -71,7 +71,8 @@ class Clipper:
         for span in ([p for window in self._windows for p in window.parameters.values()], list(self._names)):
             if self._with_gradient(spans[-1]) < self._with_gradient(span):
                 spans.append(list(span))
-        given, norms = float(total_norm), [float(self.measure(span)) for span in spans]
+        given = float(total_norm)
+        norms = [float(self.measure(span)) for span in spans]
         norm, measured = min(zip(norms, spans, strict=True), key=lambda each: abs(each[0] - given))
         rounding = max(torch.finfo(p.dtype).eps for p in measured if self.has_gradient(p))
         if abs(norm - given) > max(1e-4, 2 * rounding) * norm:
@@ -98,7 +99,8 @@ class Clipper:
             if window.joint is not None:
                 what = "average_gradients() follows clipping by a norm that covers more than one optimizer's parameters"
                 raise ModelError(what, "call average_gradients() first")
-            parameters, norm = listed(window.parameters.values()), None
+            parameters = listed(window.parameters.values())
+            norm = None
             if window.max_norm is not None:
                 self.scale(parameters, window.max_norm, norm := self.measure(parameters))
             if window.max_value is not None:
@@ -136,7 +138,8 @@ class Clipper:
         """Scale the gradients of `scaled` by the norm over `measured`, which the script holds in `norm`."""
         if not max_norm > 0:
             raise ModelError(f"max_norm = {max_norm}", "give a norm above 0")
-        windows, max_norm = self._covered(measured), float(max_norm)
+        windows = self._covered(measured)
+        max_norm = float(max_norm)
         untrained = self._untrained(measured, windows)
         if len(windows) == 1 and not untrained:
             windows[0].clip(norm=max_norm, measured=norm)
@@ -182,7 +185,8 @@ class Clipper:
         """Return the optimizers that train these parameters. Raises ModelError if one is only partly covered."""
         self.was_called = True
         self.on_deferred()
-        given, found = set(map(id, parameters)), []
+        given = set(map(id, parameters))
+        found = []
         for window in self._windows:
             ours = {id(p) for p in window.parameters.values() if p.requires_grad}
             needed = ours & self._with_gradient(window.parameters.values()) or ours

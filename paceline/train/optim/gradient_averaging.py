@@ -38,7 +38,8 @@ def average_gradients(
         found = list(gather([weight, own]).values())
         total = sum(share for share, _ in found)
         for index, (name, span) in enumerate(pieces):
-            dtype, shape = parameters[name].dtype, [span.stop - span.start]
+            dtype = parameters[name].dtype
+            shape = [span.stop - span.start]
             terms = [
                 from_bytes(each[index], dtype, shape).to(sum_dtype(dtype)) * (share / total)
                 for share, each in found
@@ -64,6 +65,7 @@ def _rounds(parameters: Mapping[str, Tensor], limit_bytes: int) -> Iterator[list
             stop = min(start + length, parameter.numel())
             if (used_bytes := used_bytes + (stop - start) * parameter.element_size()) > limit_bytes and pieces:
                 yield pieces
-                pieces, used_bytes = [], (stop - start) * parameter.element_size()
+                pieces = []
+                used_bytes = (stop - start) * parameter.element_size()
             pieces.append((name, slice(start, stop)))
     yield pieces

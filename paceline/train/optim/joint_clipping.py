@@ -101,7 +101,8 @@ class JointClip:
             else:
                 continue
             clip_(gradients, norm, limit, if_nan=0.0)
-        self._trained, self._untrained = {}, {}  # so that zero_grad() frees the memory
+        self._trained = {}
+        self._untrained = {}  # so that zero_grad() frees the memory
 
 
 class SplitJointClip(JointClip):

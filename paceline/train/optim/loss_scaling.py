@@ -29,7 +29,8 @@ class LossScaler:
 
     def __init__(self, windows: Sequence[Window], on_any_rank: Callable[[bool], bool] = bool) -> None:
         self.scale = INITIAL_SCALE
-        self._windows, self._on_any_rank = windows, on_any_rank
+        self._windows = windows
+        self._on_any_rank = on_any_rank
         self._good_passes = 0
         self._suspects: set[Window] = set()
         """The optimizers that have not stepped since a backward pass overflowed."""
@@ -75,9 +76,11 @@ class LossScaler:
         self._good_passes += 1
         if self._on_any_rank(not _are_finite(sums)):
             self._suspects = set(self._windows) if self.scale > MIN_SCALE else set()
-            self.scale, self._good_passes = max(self.scale / 2, MIN_SCALE), 0
+            self.scale = max(self.scale / 2, MIN_SCALE)
+            self._good_passes = 0
         elif self._good_passes >= GROWTH_INTERVAL:
-            self.scale, self._good_passes = min(self.scale * 2, MAX_SCALE), 0
+            self.scale = min(self.scale * 2, MAX_SCALE)
+            self._good_passes = 0
 
     def must_skip(self, window: Window) -> bool:
         """Return whether an optimizer's gradients have overflowed on any rank. Call it once in each step."""
@@ -115,7 +118,8 @@ class LossScaler:
         return {"scale": self.scale, "good_passes": self._good_passes}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.scale, self._good_passes = state["scale"], state["good_passes"]
+        self.scale = state["scale"]
+        self._good_passes = state["good_passes"]
 
 
 def local(tensor: Tensor) -> Tensor:

@@ -13,8 +13,10 @@ from paceline.train.optim.deferred_clipping import Clipper, listed
 _clippers: dict[int, Clipper] = {}
 """The clipper of each prepared parameter, by identity."""
 
-plain_clip_grad_norm_, _plain_value = utils.clip_grad_norm_, utils.clip_grad_value_
-_plain_with_norm, _plain_total_norm = utils.clip_grads_with_norm_, utils.get_total_norm
+plain_clip_grad_norm_ = utils.clip_grad_norm_
+_plain_value = utils.clip_grad_value_
+_plain_with_norm = utils.clip_grads_with_norm_
+_plain_total_norm = utils.get_total_norm
 
 
 @contextlib.contextmanager

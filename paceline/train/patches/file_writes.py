@@ -45,7 +45,9 @@ class FileGuard:
     """
 
     def __init__(self, applies: Callable[[str, bool], bool], when: str) -> None:
-        self._applies, self._when, self._thread = applies, when, threading.get_ident()
+        self._applies = applies
+        self._when = when
+        self._thread = threading.get_ident()
         self.created: set[str] = set()
         self.redirected: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._is_closed = False

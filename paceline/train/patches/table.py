@@ -41,7 +41,8 @@ IMPORTED_FUNCTIONS = (
 def _wrap(decorator: Callable[[Any], Any]) -> Patch:
     @contextmanager
     def patch(owner: Any, name: str) -> Iterator[None]:
-        original, replacement = vars(owner).get(name), decorator(getattr(owner, name))
+        original = vars(owner).get(name)
+        replacement = decorator(getattr(owner, name))
         setattr(owner, name, replacement)
         yield
         if vars(owner).get(name) is not replacement:

@@ -32,7 +32,8 @@ class Hyperparameters:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the param groups. The schedulers must be restored first."""
         for index, (first, before) in enumerate(zip(self._initial, state["first"], strict=True)):
-            group, now = self._optimizer.param_groups[index], dict(state["now"][index])
+            group = self._optimizer.param_groups[index]
+            now = dict(state["now"][index])
             changed = {key for key in first.keys() & before.keys() if not _same(first[key], before[key])}
             for key in sorted(changed - {"initial_lr"}):
                 notice(f"{key} = {first[key]} now, but the run started with {before[key]}")

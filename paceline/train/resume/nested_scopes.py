@@ -34,7 +34,8 @@ class NestedScopes:
         self, code: ScriptCode, is_plain: Callable[[Any], bool], libraries: LibraryObjects | None = None
     ) -> None:
         self._libraries = libraries
-        self._code, self._is_plain = code, is_plain
+        self._code = code
+        self._is_plain = is_plain
         self._paths: dict[int, str] = {}
         """Each object's first path. An alias that the loop adds later does not exist yet on resume."""
         self.identities: dict[str, int] = {}
@@ -44,7 +45,8 @@ class NestedScopes:
 
     def find(self, roots: Mapping[str, Values], wanted: Collection[str] = ()) -> dict[str, Values]:
         """Return `roots` and the scopes inside them. An object occurs once, and also under its `wanted` paths."""
-        found, seen = dict(roots), {id(values) for values in roots.values()}
+        found = dict(roots)
+        seen = {id(values) for values in roots.values()}
         queue = deque(child for scope, values in roots.items() for child in _children(f"{scope}: ", values, 1))
         aliases: deque[tuple[str, Any, int]] = deque()
         required = {path[:end] for path in wanted for end, letter in enumerate(path + ".") if letter == "."}

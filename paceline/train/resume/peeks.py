@@ -16,7 +16,8 @@ class Peeks:
 
     def on_first_epoch(self) -> None:
         """Record a pass that begins epoch 0. Any earlier one was a peek."""
-        last, self._last = self._last, _site()
+        last = self._last
+        self._last = _site()
         self.sites = [site for site in (*self.sites, last) if site is not None and site != self._last]
 
     def is_replayed(self, saved: Sequence[str]) -> bool:

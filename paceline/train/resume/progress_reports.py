@@ -21,9 +21,11 @@ MAX_EPOCH_START_BYTES = 128_000
 FRESH_REPORT_S = 2.0
 """How long to wait for the report that follows a step. Its worker may be blocked in a second step on the same batch."""
 
-FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
+FIRST_POLL_S = 0.005
+LAST_POLL_S = 0.25
 
-POSITION, EPOCH_START = "place", "start"
+POSITION = "place"
+EPOCH_START = "start"
 
 
 class ProgressReports:
@@ -41,7 +43,10 @@ class ProgressReports:
         timeout_s: float,
         on_leader: Callable[[Callable[[], None]], None],
     ) -> None:
-        self._client, self._components, self._timeout_s, self._on_leader = client, components, timeout_s, on_leader
+        self._client = client
+        self._components = components
+        self._timeout_s = timeout_s
+        self._on_leader = on_leader
         self.has_entered = False
         """Whether a report has told the coordinator that this worker is at the run's position."""
         self._sent: dict[str, bytes] = {}
@@ -78,7 +83,9 @@ class ProgressReports:
 
         The report may be older if no other worker trains, if it is this rank's own, or after a timeout.
         """
-        waited_s, pause_s, self.has_entered = 0.0, FIRST_POLL_S, False
+        waited_s = 0.0
+        pause_s = FIRST_POLL_S
+        self.has_entered = False
         while True:
             run = self._client.retry(self._ask)
             if run.is_own or not run.has_peers:
@@ -90,11 +97,13 @@ class ProgressReports:
                 return run
             self._client.raise_if_interrupted()
             time.sleep(pause_s)
-            waited_s, pause_s = waited_s + pause_s, min(2 * pause_s, LAST_POLL_S)
+            waited_s += pause_s
+            pause_s = min(2 * pause_s, LAST_POLL_S)
 
     def pop_large(self) -> dict[str, bytes]:
         """Return the components that a peer sent before this worker was admitted."""
-        large, self._large = self._large, {}
+        large = self._large
+        self._large = {}
         return large
 
     def _ask(self) -> m.RunProgress:
@@ -116,7 +125,8 @@ class ProgressReports:
     def _on_large(self, _: int, chunk: m.LargeState, __: memoryview) -> None:
         self._received[chunk.start :] = chunk.data
         if len(self._received) == chunk.size:
-            self._large, self._received = msgspec.msgpack.decode(self._received, type=dict[str, bytes]), bytearray()
+            self._large = msgspec.msgpack.decode(self._received, type=dict[str, bytes])
+            self._received = bytearray()
 
 
 def _encode(name: str, thing: Any) -> bytes:

@@ -110,7 +110,8 @@ def select(state: State, layout: RankLayout, device: torch.device | None) -> tup
 
 def _check_kept(leader: State, follower: State, shares_batch: bool, saved: RankLayout) -> None:
     for name in (name for name in leader if name.startswith(("kept ", "AveragedModel "))):
-        one, other = EncodedState(leader[name], name), EncodedState(follower[name], name)
+        one = EncodedState(leader[name], name)
+        other = EncodedState(follower[name], name)
         if one.to_bytes() == other.to_bytes():
             continue
         what = f"the state of '{name}' differed between the ranks of a worker, and the split has changed"

@@ -28,7 +28,8 @@ class SamplerState:
     """Follows the attributes of `sampler` and of the samplers in it, except `dataset`. It is idle until `track`."""
 
     def __init__(self, sampler: Any, dataset: Any) -> None:
-        self._sampler, self._dataset = sampler, dataset
+        self._sampler = sampler
+        self._dataset = dataset
         self._initial: dict[str, tuple[Any, str]] | None = None
         """Each attribute's object and hash when tracking began."""
         self._epoch = -1
@@ -51,13 +52,15 @@ class SamplerState:
 
     def before_shuffle(self, epoch: int) -> None:
         if self._initial is not None:
-            self._epoch, self._before = epoch, self._snapshot()
+            self._before = self._snapshot()
+            self._epoch = epoch
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return None if the sampler is as it was created."""
         if self._saved is not None or self._initial is None:
             return self._saved
-        now, initial = self._snapshot(), self._initial
+        now = self._snapshot()
+        initial = self._initial
         if not (self._before["values"] or now["values"] or self.has_extra_shuffles):
             return None
         replaced = [path for path, value in self._values().items() if value is not initial.get(path, [None])[0]]
@@ -90,7 +93,9 @@ class SamplerState:
 
     def _snapshot(self) -> Snapshot:
         """Copy the changed attributes, and the generators, from which other weights may draw other amounts."""
-        changed, drawn, initial = {}, {}, self._initial or {}
+        changed = {}
+        drawn = {}
+        initial = self._initial or {}
         for path, value in self._values().items():
             if generators.kind_of(value):
                 drawn[path] = generators.get_state(value)

@@ -45,7 +45,8 @@ class Schedules:
     """A component of the worker state. It is restored after the schedulers and the hyperparameters."""
 
     def __init__(self, optimizers: Sequence[Optimizer], accumulate: int) -> None:
-        self._optimizers, self._accumulate = optimizers, accumulate
+        self._optimizers = optimizers
+        self._accumulate = accumulate
         self._starts = [Start({}, {}, []) for _ in optimizers]
         self._prepared_lrs = [[float(group.get("lr") or 0) for group in each.param_groups] for each in optimizers]
 

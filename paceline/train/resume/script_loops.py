@@ -125,7 +125,8 @@ class RetryDetector:
     def is_retry(self) -> bool:
         """Call this at the start of each replayed epoch."""
         frame = next((frame for frame in frames() if package_of(module_of(frame)) != "paceline"), None)
-        last, self._last = self._last, None
+        last = self._last
+        self._last = None
         if frame is None or "next" not in frame.f_code.co_names:
             return False
         *_, running = (each for each in dis.get_instructions(frame.f_code) if each.offset <= frame.f_lasti)

@@ -35,7 +35,8 @@ class StepLoops:
         self.loader: Epochs | None = None
         self.is_late = False
         """Whether a worker without a loader has yet to fetch the position of a run in progress."""
-        self._state, self._on_save_point = state, on_save_point
+        self._state = state
+        self._on_save_point = on_save_point
         self._outer = self._calls = self._iterations = 0
         self._current: tuple[str, int] | None = None
         """The running loop's key and its index."""
@@ -48,7 +49,9 @@ class StepLoops:
 
     def on_epoch(self) -> None:
         """Record an iteration of `worker.epochs`, so that a loop's key is the same if earlier epochs are skipped."""
-        self._outer, self._calls, self._ended = self._outer + 1, 0, {}
+        self._outer += 1
+        self._calls = 0
+        self._ended = {}
 
     def on_pass(self) -> None:
         """Record that the script opens its loader, and skip the epochs that it has left out by itself.
@@ -72,7 +75,8 @@ class StepLoops:
 
     def on_step(self, is_complete: bool) -> None:
         """Record a call of `optimizer.step()`, which is not complete if `worker.accumulate` needs more batches."""
-        self._has_stepped, self._is_between_steps = True, is_complete
+        self._has_stepped = True
+        self._is_between_steps = is_complete
         if self.is_late:
             self.is_late = False
             notice(LATE)
@@ -96,8 +100,10 @@ class StepLoops:
         """See `Worker.steps`."""
         if self._current is not None:
             raise ScriptError("two worker.steps() loops are open at once", "use range() for the inner one")
-        self._calls, self._was_used = self._calls + 1, True
-        key, state = f"{self._outer}.{self._calls}", self._state
+        self._calls += 1
+        self._was_used = True
+        key = f"{self._outer}.{self._calls}"
+        state = self._state
         try:
             if self.loader is None:
                 state.begin_pass()
@@ -107,7 +113,8 @@ class StepLoops:
                 state.replay.aim_at(state.reports.wait_for_fresh())
             index = self._first_index(key, steps)
             while index < len(steps) and not is_stopped():
-                self._current, self._has_stepped = (key, index), False
+                self._current = (key, index)
+                self._has_stepped = False
                 if self.loader is None:
                     self._save_or_restore()
                 was_joining = state.replay.is_joining
@@ -135,7 +142,8 @@ class StepLoops:
             self._state.checkpointer.submit(self._state.checkpointer.snapshot(NO_LOADER | self.position()))
         if self._is_between_steps and self._state.needs_step_report() and self._state.can_report:
             self._state.reports.send(NO_LOADER | self.position() | {"read": self._iterations})
-        self._iterations, self._is_between_steps = self._iterations + 1, False
+        self._iterations += 1
+        self._is_between_steps = False
 
     def _saved_index(self, key: str) -> int | None:
         """Return a loop's index at the position where this worker enters the run, if that loop was running."""

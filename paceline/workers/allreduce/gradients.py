@@ -97,7 +97,8 @@ class GradientReducer:
     ) -> None:
         self.overlaps = expected_weight is not None
         self.buckets = plan_buckets(replica.spec, optimizer_index)
-        self._replica, self._optimizer_index = replica, optimizer_index
+        self._replica = replica
+        self._optimizer_index = optimizer_index
         self._segments: list[Segment] = []
         self._segment_numbers: dict[int, int] = {}
         self._expected_weight = expected_weight or (lambda: 0.0)
@@ -347,7 +348,8 @@ class GradientReducer:
         With the values of `measure(is_norm)`, neither this nor `clip` has to wait for the device.
         """
         assert self._group is not None
-        before, self._total_weight = self._total_weight, 2.0 ** math.ceil(math.log2(weight))
+        before = self._total_weight
+        self._total_weight = 2.0 ** math.ceil(math.log2(weight))
         factor = 1.0 if self._group.size == 1 or self._is_average else before / weight
         self._norm = math.hypot(*measured) * factor if measured is not None and is_norm else None
         if factor == 1 and not self._is_average:  # An average of finite values, which no codec can have overflowed.

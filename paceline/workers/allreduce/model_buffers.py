@@ -32,7 +32,8 @@ class BufferSync:
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica, self._device = replica, replica.device
+        self._replica = replica
+        self._device = replica.device
         self._indices = range(len(replica.spec.buffers))
         self._synced: list[Tensor] = []
         self.mark_synced()
@@ -67,7 +68,8 @@ class BufferSync:
         return [bool(has_changed) for has_changed in self._changes().tolist()]
 
     def _changes(self) -> Tensor:
-        pairs, device = list(zip(self._current(), self._synced, strict=True)), self._device
+        pairs = list(zip(self._current(), self._synced, strict=True))
+        device = self._device
         if all(now.is_cpu and now.is_contiguous() and synced.is_contiguous() for now, synced in pairs):
             return torch.tensor([not same_bytes(*both) for both in pairs], dtype=torch.bool, device=device)
         return torch.stack([(now != synced).any().to(device) for now, synced in pairs])
@@ -112,7 +114,8 @@ class BufferSync:
         """
         if group.size == 1:
             return []
-        buffers, changed = self._current(), set(moved)
+        buffers = self._current()
+        changed = set(moved)
         agreed = [(buffers[index], self._synced[index]) for index in self._indices if index not in changed]
         if averaged := self._averaged(moved):
             if summed is None or summed.indices != averaged:

@@ -100,8 +100,11 @@ class ReplicaOperations(TensorOperations):
         super().__init__()
         self._codec = JobCodec(job, can_compress)
         self.group: Group | None = None
-        self._job, self._client, self._meter = job, client, meter
-        self._make_factory, self._sharded_step = make_factory, sharded_step
+        self._job = job
+        self._client = client
+        self._meter = meter
+        self._make_factory = make_factory
+        self._sharded_step = sharded_step
         self._is_open = False
         self._published_digest = 0.0
         self._reductions: list[Reduction] = []
@@ -137,15 +140,20 @@ class ReplicaOperations(TensorOperations):
         expected_weight: Callable[[], float] | None = None,
     ) -> None:
         """Act on these tensors. With `expected_weight`, gradients are sent during the backward pass."""
-        self.spec, self.optimizers, self._replica = replica.spec, optimizers, replica
-        self._buffers, self._edits, self._repeats = BufferSync(replica), edits, repeats
+        self.spec = replica.spec
+        self.optimizers = optimizers
+        self._replica = replica
+        self._buffers = BufferSync(replica)
+        self._edits = edits
+        self._repeats = repeats
         for index, optimizer in enumerate(optimizers):
             gradients = GradientReducer(replica, index, expected_weight, functools.partial(self._begin_sum, index))
             self._reductions.append(Reduction(optimizer, gradients))
 
     def listen(self, device: torch.device) -> tuple[str, str, m.Gpu | None]:
         """Start to accept peers. Return the address, host and GPU that they need to know."""
-        self._factory, self._is_open = self._make_factory(device), True
+        self._factory = self._make_factory(device)
+        self._is_open = True
         return self._factory.address, transport.host(), self._factory.gpu
 
     def describe(self, group: m.Group) -> str:
@@ -199,14 +207,20 @@ class ReplicaOperations(TensorOperations):
         self._codec.on_first_bucket()
 
     def reduce(self, contribution: Contribution) -> Update:
-        group, reduction = self.group, self._reductions[contribution.part]
-        gradients, weight, override = reduction.gradients, contribution.weight, contribution.gradients
+        group = self.group
+        reduction = self._reductions[contribution.part]
+        gradients = reduction.gradients
+        weight = contribution.weight
+        override = contribution.gradients
         assert group is not None
         assert reduction.board is not None
         if len(self._reductions) > 1:
             self._check_same_optimizer(contribution.part, group)
-        is_finite, is_checked, steps = weight > 0, False, sum(self.progress.steps)
-        is_on_device, expected = group.device.type != "cpu", reduction.moved
+        is_finite = weight > 0
+        is_checked = False
+        steps = sum(self.progress.steps)
+        is_on_device = group.device.type != "cpu"
+        expected = reduction.moved
         reads_norm = bool(contribution.max_norm) and self._sharded_step is None
         was_early = gradients.has_sent
         while True:
@@ -245,7 +259,8 @@ class ReplicaOperations(TensorOperations):
             if rows[group.rank].may_be_non_finite:
                 is_checked = True
                 if self._is_non_finite(contribution):
-                    weight, is_finite = 0.0, False
+                    weight = 0.0
+                    is_finite = False
             if not any(row.again or row.may_be_non_finite for row in rows):
                 break
         if gradients.decompress([row.weight for row in rows]) and is_on_device:
@@ -262,7 +277,8 @@ class ReplicaOperations(TensorOperations):
         buffers = self._buffers.reduce(group, rows, reduction.moved, expected, buffer_sum)
         total = total_weight(rows)
         if total and is_on_device and not reads_norm and self._sharded_step is None and rows[furthest(rows)].max_norm:
-            sizes, reads_norm = gradients.measure(is_norm=True).tolist(), True  # All members must round alike.
+            sizes = gradients.measure(is_norm=True).tolist()  # All members must round alike.
+            reads_norm = True
         if total and not gradients.divide(total, sizes, reads_norm):
             check_finite(self._job, self._client.rank, self.progress.steps[contribution.part], "all workers together")
             total = 0.0
@@ -280,7 +296,8 @@ class ReplicaOperations(TensorOperations):
         return Update(weight, is_finite, present, groups, buffers, sent_s, norm, limits, sample)
 
     def _sample_weights(self, optimizer: Optimizer) -> m.WeightSample:
-        tensors, versions = list(map(self._replica.parameter, range(len(self.spec.tensors)))), self.progress.versions
+        tensors = list(map(self._replica.parameter, range(len(self.spec.tensors))))
+        versions = self.progress.versions
         states = (optimizer.state.get(each) for each in tensors) if is_standard(optimizer) else ()
         steps = next((float(state["step"]) for state in states if state and "step" in state), 0.0)
         return msgspec.structs.replace(self._sampler.take(sum(versions), tensors, versions), optimizer_steps=steps)
@@ -303,7 +320,8 @@ class ReplicaOperations(TensorOperations):
 
     @torch.no_grad()
     def apply(self, optimizer_index: int, update: Update) -> float | None:
-        optimizer, norm = self.optimizers[optimizer_index], update.norm
+        optimizer = self.optimizers[optimizer_index]
+        norm = update.norm
         if update.present is not None:
             seed = hash((self._job.seed, sum(self.progress.versions))) % 2**32 if self._job.max_workers > 1 else None
             with (
@@ -356,7 +374,8 @@ class ReplicaOperations(TensorOperations):
     def snapshot(self) -> tuple[ModelWriter, float]:
         """Replicas are identical, so each member saves one shard."""
         assert self.group is not None
-        saving, replica = ModelWriter(self.spec), self._replica
+        saving = ModelWriter(self.spec)
+        replica = self._replica
         layout = lay_out(self.spec, self.group.size, self._job.piece_bytes)
         archived = self.archive.unchanged(layout)
         for chunk in layout.of_shard(self.group.rank):

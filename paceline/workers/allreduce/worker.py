@@ -36,7 +36,9 @@ class AllReduceExchange(Exchange):
     optimizer_home: OptimizerHome = "replicated"
 
     def __init__(self, client: Client, meter: Meter, operations: TensorOperations) -> None:
-        self._client, self._meter, self._operations = client, meter, operations
+        self._client = client
+        self._meter = meter
+        self._operations = operations
         self._progress = operations.progress
         self.steps = self._progress.steps
         self._regrouper = Regrouper(client)
@@ -114,7 +116,8 @@ class AllReduceExchange(Exchange):
                 break
             except GroupBroken:
                 group = self._wait_for_group()
-        is_news, self._fallbacks = is_entering or group.fallbacks > self._fallbacks, group.fallbacks
+        is_news = is_entering or group.fallbacks > self._fallbacks
+        self._fallbacks = group.fallbacks
         if is_news and self._client.rank == group.source and len(group.members) > 1:
             notice(f"gradients are summed among the workers; {self._operations.describe(group)}")
         if self._client.rank in group.new:
@@ -139,7 +142,8 @@ class AllReduceExchange(Exchange):
         A negative `step` means that this worker has no batch. It then returns None if the group changes, because the
         coordinator will ask again.
         """
-        client, optimizer_index = self._client, contribution.part
+        client = self._client
+        optimizer_index = contribution.part
         self._operations.replica.check_identity()
         answer = client.poll(m.Group)
         while not isinstance(answer, m.Release):
@@ -234,7 +238,8 @@ class AllReduceExchange(Exchange):
         """All members call this at the same point in the script."""
         if self._saved is not None:
             self._operations.restore(self._saved)
-            self._saved, self._progress.is_late = None, False
+            self._saved = None
+            self._progress.is_late = False
             self._operations.mark_synced()
 
     def stateful(self) -> dict[str, Any]:

@@ -32,7 +32,8 @@ class FlatWeights:
         for is_buffer, index, name, numel in averaged:
             dtype = dtype_of(name)
             if dtype.is_complex:
-                dtype, numel = dtype.to_real(), 2 * numel
+                dtype = dtype.to_real()
+                numel = 2 * numel
             if dtype.is_floating_point:
                 found[dtype].append((is_buffer, index, numel))
         self._by_dtype = sorted(found.items(), key=lambda item: -item[0].itemsize)  # so that all are aligned

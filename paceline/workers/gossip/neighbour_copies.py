@@ -70,7 +70,8 @@ class NeighbourCopies:
         return self._theirs[peer]
 
     def _apply_delta(self, values: Tensor, payload: Tensor) -> Tensor:
-        is_omitted, payload = payload[: self._flags].tolist(), payload[self._flags :]
+        is_omitted = payload[: self._flags].tolist()
+        payload = payload[self._flags :]
         sizes = [0 if is_omitted and is_omitted[index] else size for index, size in enumerate(self._sizes())]
         if payload.numel() != sum(sizes):
             raise FrameError(f"received a delta of {payload.numel()} bytes, expected {sum(sizes)}")

@@ -81,7 +81,9 @@ class SynchronousGossip:
         """Complete the next round. Raises GroupBroken, leaving the model unchanged."""
         if self._mine is None:
             self.begin()
-        row, position, now = self._mixing(self.done)[self._index], self._index, self.done
+        row = self._mixing(self.done)[self._index]
+        position = self._index
+        now = self.done
         if self._mine is not None:
             senders = row.keys() - {position}
             self._wait_until(lambda: all((now, sender) in self._received for sender in senders))

@@ -160,7 +160,8 @@ class GossipExchange(Exchange):
 
     def _undo_late_load(self) -> bool:
         """Undo a late joiner's loading of initial weights. Return True if it did, which invalidates the gradient."""
-        before, self._weights_at_join = self._weights_at_join, None
+        before = self._weights_at_join
+        self._weights_at_join = None
         if before is None or not any(self._replica.edits(buffers=False)):
             return False
         self._members.weights.write(before)

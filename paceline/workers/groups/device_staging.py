@@ -17,7 +17,9 @@ class StagedGroup:
     """
 
     def __init__(self, inner: Group) -> None:
-        self.rank, self.size, self.device = inner.rank, inner.size, inner.device
+        self.rank = inner.rank
+        self.size = inner.size
+        self.device = inner.device
         self._inner = inner
         self._copying: deque[tuple[Tensor, HostCopy, bool]] = deque()
         """For each operation: the tensor for its result, the copy of its input, and whether it is an exchange."""

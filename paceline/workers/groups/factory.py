@@ -97,7 +97,8 @@ class GlooGroupFactory:
     gpu: m.Gpu | None = None
 
     def __init__(self, host: str, links: GroupFactory) -> None:
-        self._gloo, self._links = TorchGroupFactory(host), links
+        self._gloo = TorchGroupFactory(host)
+        self._links = links
         self.address = f"{self._gloo.address} {links.address}"
 
     def _choose(self, group: m.Group) -> tuple[GroupFactory, m.Group]:

@@ -59,7 +59,8 @@ def connect(process_group: Any, device: torch.device, is_aborted: Callable[[], b
         except Exception as error:
             outcome.set_exception(error)
 
-    is_abandoned, until_s = False, time.monotonic() + CONNECT_TIMEOUT_S
+    is_abandoned = False
+    until_s = time.monotonic() + CONNECT_TIMEOUT_S
     threading.Thread(target=body, name="paceline-nccl", daemon=True).start()
     while not futures.wait([outcome], poll_s).done:
         if is_abandoned := is_aborted() or time.monotonic() > until_s:

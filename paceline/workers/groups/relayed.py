@@ -27,7 +27,9 @@ class RelayedGroupFactory:
     gpu: m.Gpu | None = None
 
     def __init__(self, client: Client, servers: int, device: torch.device) -> None:
-        self._client, self._servers, self._device = client, servers, device
+        self._client = client
+        self._servers = servers
+        self._device = device
         self._inbox: Inbox = {}
         self._generation = -1
         pool = BufferPool()
@@ -62,7 +64,9 @@ class RelayedGroup:
     def __init__(self, client: Client, servers: int, inbox: Inbox, group: m.Group, rank: int) -> None:
         self.rank = [member.rank for member in group.members].index(rank)
         self.size = len(group.members)
-        self._client, self._servers, self._inbox = client, servers, inbox
+        self._client = client
+        self._servers = servers
+        self._inbox = inbox
         self._generation = group.generation
         self._members = tuple((member.rank, member.incarnation) for member in group.members)
         self._count = 0

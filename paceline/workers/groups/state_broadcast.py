@@ -32,7 +32,8 @@ def broadcast_state(
     """
     is_source = group.rank == source
     candidates = [chunk for chunk in replica.layout.chunks if buffers or chunk.kind != "buffer"]
-    chunks, equal = [], []
+    chunks = []
+    equal = []
     for chunk, differs in zip(candidates, differing(group, source, replica, candidates), strict=True):
         if not differs:
             equal.append(chunk)
@@ -70,10 +71,12 @@ def pack_state(optimizer: torch.optim.Optimizer) -> tuple[tuple[StateEntry, ...]
 
 
 def _state(group: Group, source: int, optimizer: torch.optim.Optimizer) -> tuple[tuple[StateEntry, ...], Bytes]:
-    head, body = b"", b""
+    head = b""
+    body = b""
     if group.rank == source:
         entries, payload = pack_state(optimizer)
-        head, body = msgspec.msgpack.encode(entries), b"".join(payload)
+        head = msgspec.msgpack.encode(entries)
+        body = b"".join(payload)
     return ENTRIES.decode(broadcast_bytes(group, source, head)), broadcast_bytes(group, source, body)
 
 

@@ -65,10 +65,13 @@ class MetadataGather:
 
         `measured` has the row's `MEASURED_FIELDS`, and then the last marks. On the group's device, it is not read.
         """
-        width, memory = len(StepMetadata._fields), self._memory
-        stop, rows = (self._group.rank + 1) * width, self._group.size * width
+        width = len(StepMetadata._fields)
+        memory = self._memory
+        stop = (self._group.rank + 1) * width
+        rows = self._group.size * width
         values = [0.0] * len(memory)
-        values[stop - width : stop], values[rows : rows + len(marks)] = metadata, marks
+        values[stop - width : stop] = metadata
+        values[rows : rows + len(marks)] = marks
         upload(torch.tensor(values, dtype=torch.float64, device="cpu"), memory)
         measured = measured.to(memory.device)
         memory[stop - MEASURED_FIELDS : stop] = measured[:MEASURED_FIELDS]
@@ -81,7 +84,8 @@ class MetadataGather:
 
         The values of `others`, a tensor on the group's device, are read in the same wait and returned too.
         """
-        width, memory = len(StepMetadata._fields), self._memory
+        width = len(StepMetadata._fields)
+        memory = self._memory
         values: list[float] = (memory if others is None else torch.cat([memory, others])).tolist()
         rows = [StepMetadata(*values[rank * width : (rank + 1) * width]) for rank in range(self._group.size)]
         return rows, values[self._group.size * width : len(memory)], None if others is None else values[len(memory) :]

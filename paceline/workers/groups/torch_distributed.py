@@ -62,7 +62,8 @@ class TorchGroupFactory:
         gpus = [member.gpu for member in group.members] if has_nccl(self._device) else []
         addresses = [gpu.address for gpu in gpus if gpu is not None] or [member.address for member in group.members]
         own = self._store if ranks[0] == rank else None
-        index, hosts = ranks.index(rank), [member.host for member in group.members]
+        index = ranks.index(rank)
+        hosts = [member.host for member in group.members]
         far = {(host, address) for host, address in zip(hosts, addresses, strict=True) if host != hosts[index]}
         return TorchGroup(index, addresses, f"{group.generation}/", own, self._device, lambda: self._check_routes(far))
 
@@ -110,7 +111,8 @@ class TorchGroup:
         self.rank = rank
         self.size = len(addresses)
         self.device = device
-        self._addresses, self._check_routes = addresses, check_routes
+        self._addresses = addresses
+        self._check_routes = check_routes
         self._store = AbortableStore(addresses, prefix, store)
         self._process_group: Any = None
         self._works: list[tuple[Any, object]] = []
@@ -145,7 +147,8 @@ class TorchGroup:
     def broadcast(self, values: Tensor, source: int) -> None:
         if self.size > 1:
             options = dist.BroadcastOptions()
-            options.rootRank, options.timeout = source, FOREVER
+            options.rootRank = source
+            options.timeout = FOREVER
             self._start(values, lambda group: group.broadcast([values], options))
             self.finish()
 

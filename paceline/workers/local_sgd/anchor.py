@@ -19,7 +19,8 @@ def anchor_of(model: nn.Module, trained: Collection[str], widen: bool = True) ->
     With `widen`, trained half-precision parameters become float32. Parameters not named in `trained` share the model's
     memory, but not its version counters.
     """
-    anchor, made = nn.Module(), dict[int, nn.Parameter]()
+    anchor = nn.Module()
+    made = dict[int, nn.Parameter]()
     for name, parameter in model.named_parameters(remove_duplicate=False):
         if id(parameter) not in made and name not in trained:
             made[id(parameter)] = nn.Parameter(parameter.detach().data, requires_grad=False)

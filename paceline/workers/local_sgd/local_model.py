@@ -49,7 +49,8 @@ class LocalModel:
         """
         gradients = {}
         for name in names:
-            local, anchor = self._parameters[name], self._anchors[name]
+            local = self._parameters[name]
+            anchor = self._anchors[name]
             if is_delayed:
                 self.sent[name] = offload(local.detach().clone())
             began = anchor.to(local.dtype).to(anchor.dtype)  # rounded as the model received it
@@ -103,7 +104,8 @@ class LocalModel:
         return not edited.isdisjoint(self.ahead)
 
     def _equals_anchor(self, name: str) -> bool:
-        local, anchor = self._parameters[name], self._anchors[name]
+        local = self._parameters[name]
+        anchor = self._anchors[name]
         return torch.equal(anchor.to(local.device, local.dtype), local)
 
     def publish_buffers(self) -> None:
@@ -122,7 +124,8 @@ class LocalModel:
     def merge(self, names: Collection[str], mix: float = 1.0) -> None:
         """Move parameters to the anchor by the fraction `mix`, keeping the steps made since they were sent."""
         for name in names:
-            local, new = self._parameters[name], self._anchors[name].to(self._parameters[name])
+            local = self._parameters[name]
+            new = self._anchors[name].to(self._parameters[name])
             sent = self.sent.pop(name, None)
             if mix != 1:
                 new = (local if sent is None else sent).lerp(new, mix)
@@ -153,7 +156,8 @@ class LocalModel:
         yield
         with torch.no_grad():
             for name, old in before.items():
-                local, now = self._parameters[name], self._anchors[name]
+                local = self._parameters[name]
+                now = self._anchors[name]
                 if not torch.equal(now, old):
                     for own in (local, self.sent.get(name)):
                         if own is not None:
@@ -169,7 +173,8 @@ class LocalModel:
         own = {name: unversioned(self._parameters[name]) for name in self.ahead}
         own |= self._buffers() if self._has_stepped else {}
         before = {name: offload(tensor.clone()) for name, tensor in own.items()}
-        ahead, has_stepped = self.ahead, self._has_stepped
+        ahead = self.ahead
+        has_stepped = self._has_stepped
         for name in ahead:
             own[name].copy_(self._anchors[name].detach())
         self.load_buffers()
@@ -182,7 +187,8 @@ class LocalModel:
             for name in before.keys() - edited:
                 own[name].copy_(before[name])
             self._replica.mark_clean()
-            self.ahead, self._has_stepped = ahead, has_stepped
+            self.ahead = ahead
+            self._has_stepped = has_stepped
             self._edited -= ahead
 
     # Checkpoints ------------------------------------------------------------------------------------------------------

@@ -70,7 +70,9 @@ class LocalStepper:
 
     def attach(self, model: LocalModel, replica: Replica, optimizers: Sequence[Optimizer]) -> None:
         """Receive that model and its optimizers, before any other call."""
-        self.model, self.replica, self.optimizers = model, replica, optimizers
+        self.model = model
+        self.replica = replica
+        self.optimizers = optimizers
 
     def step(self, contribution: Contribution) -> str | None:
         """Clip and step, or return the name of a gradient that is not finite."""
@@ -174,7 +176,10 @@ class LocalSGD(Exchange):
     def rejoin(self) -> JoinResult | None:
         self._grants = ()
         for fragment in self._fragments:
-            fragment.steps, fragment.weight, fragment.is_sent, fragment.merge_at = 0, 0.0, False, None
+            fragment.steps = 0
+            fragment.weight = 0.0
+            fragment.is_sent = False
+            fragment.merge_at = None
             fragment.examples = 0.0
         if self._fragments:
             self._model.find_edits()
@@ -190,7 +195,8 @@ class LocalSGD(Exchange):
     # Steps ------------------------------------------------------------------------------------------------------------
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        optimizer_index, replica = contribution.part, self._replica
+        optimizer_index = contribution.part
+        replica = self._replica
         if sum(self.steps) < STEPS_COMPARED:
             self._fingerprint = contribution.given
         fragments = [fragment for fragment in self._fragments if fragment.optimizer_index == optimizer_index]
@@ -219,7 +225,8 @@ class LocalSGD(Exchange):
         Returns:
             The result of an exchange that has finished, if any.
         """
-        result, step = None, self.steps[contribution.part] + 1
+        result = None
+        step = self.steps[contribution.part] + 1
         self._update_interval(contribution)
         for fragment in fragments:
             fragment.steps += 1
@@ -266,13 +273,17 @@ class LocalSGD(Exchange):
         self.receive_all()  # only one fragment may be in flight, even if the interval has just changed
         fragment.outer.param_groups[0].update(self.outer_settings())
         gradients = self._model.pseudo_gradients(fragment.names, is_delayed=delay > 0)
-        grants, self._grants = self._grants, ()
+        grants = self._grants
+        self._grants = ()
         given = self._fingerprint if self._inner.steps[fragment.outer_index] < STEPS_COMPARED else ""
-        examples, fragment.examples = fragment.examples, 0.0
+        examples = fragment.examples
+        fragment.examples = 0.0
         self._inner.submit(
             Contribution(fragment.outer_index, fragment.weight, grants, gradients, given=given, examples=examples)
         )
-        fragment.steps, fragment.weight, fragment.is_sent = 0, 0.0, True
+        fragment.steps = 0
+        fragment.weight = 0.0
+        fragment.is_sent = True
         if not delay:
             return self.merge(fragment)
         fragment.merge_at = self.steps[fragment.optimizer_index] + 1 + delay
@@ -392,9 +403,12 @@ class LocalSGD(Exchange):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._inner.steps[:], (self._flushed_steps, self._flushed_run_steps) = state["rounds"], state["met"]
+        self._inner.steps[:] = state["rounds"]
+        self._flushed_steps, self._flushed_run_steps = state["met"]
         for fragment, (steps, weight, until) in zip(self._fragments, state["fragments"], strict=True):
-            fragment.steps, fragment.weight, fragment.merge_at = steps, weight, until
+            fragment.steps = steps
+            fragment.weight = weight
+            fragment.merge_at = until
         for index, fragment in enumerate(self._fragments):
             fragment.examples = state["examples"][index] if "examples" in state else fragment.weight
         self._model.restore(state["values"], state["left"], state["ahead"])

@@ -15,7 +15,8 @@ from paceline.workers.servers.compression import ChunkCodecs
 from paceline.workers.servers.link_speed import Upload, exchange_times
 from paceline.workers.servers.weight_receiver import Arrival
 
-FIRST_PAUSE_STEPS, MAX_PAUSE_STEPS = 8, 256
+FIRST_PAUSE_STEPS = 8
+MAX_PAUSE_STEPS = 256
 """A change that has proved wrong is not tried again for so many steps. The pause doubles each time."""
 
 

@@ -67,7 +67,8 @@ def _obstacle(
 
 def memory_obstacle(trained: Sequence[torch.Tensor], device: torch.device) -> str:
     """Explain that the device is too small to step these tensors, or return "" if it is not."""
-    needed, free = COPIES_ON_DEVICE * sum(each.nbytes for each in trained), free_bytes(device)
+    needed = COPIES_ON_DEVICE * sum(each.nbytes for each in trained)
+    free = free_bytes(device)
     if needed > free:
         return f"gradients and optimizer state may need {Bytes(needed)} on {device}, which has {Bytes(free)} free"
     return ""

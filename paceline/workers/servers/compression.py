@@ -67,7 +67,8 @@ class ChunkCodec:
         if not any(forms) and not kept:
             return [values], kept
         positions = range(len(forms)) if present is None else present
-        blobs, after = [], dict(kept)
+        blobs = []
+        after = dict(kept)
         parts = values.split([chunk.slices[i].numel for i in positions])
         states = [after.pop(position, FeedbackState()) for position in positions]
         if self._codec.feedback:
@@ -98,7 +99,8 @@ class ChunkCodec:
 
     def unpack(self, chunks: Sequence[Chunk], state: Mapping[str, Any]) -> dict[int, Residuals]:
         """Invert `pack`. If the codec has changed, keep the residual errors and drop its other state."""
-        same, found = state["codec"] == label(self._codec), state["kept"]
+        same = state["codec"] == label(self._codec)
+        found = state["kept"]
         return {
             chunk.index: {
                 position: _restored(each, part.start, part.stop, same)
@@ -118,13 +120,15 @@ class ChunkCodec:
 
     def decode(self, payload: Bytes, chunk: Chunk, positions: Sequence[int]) -> Tensor:
         """Return the concatenated slices. Raises FrameError if the payload is malformed."""
-        dtype, forms = dtype_of(chunk.dtype), self.forms(chunk)
+        dtype = dtype_of(chunk.dtype)
+        forms = self.forms(chunk)
         if not any(forms):
             return from_bytes(payload, dtype, (chunk.numel_of(positions),))
         sizes = self.sizes(chunk, positions)
         parts = []
         for i, data in zip(positions, from_bytes(payload, torch.uint8, (sum(sizes),)).split(sizes), strict=True):
-            data, form = data.clone(), forms[i]  # aligns the data for any dtype
+            data = data.clone()  # aligns the data for any dtype
+            form = forms[i]
             parts.append(data.view(dtype) if form is None else self._codec.decode(data, form).to(dtype))
         return torch.cat(parts) if parts else torch.empty(0, dtype=dtype, device="cpu")
 

@@ -78,7 +78,8 @@ class DevicePusher(Pusher):
 
     def _gather(self, chunk: Chunk, gradients: Mapping[str, Tensor] | None) -> tuple[tuple[int, ...] | None, Tensor]:
         present, fetched = self._fetched.pop(chunk.index)
-        values, buffer = fetched.wait(), self._buffers[chunk.index]
+        values = fetched.wait()
+        buffer = self._buffers[chunk.index]
         return present, values if buffer is None else buffer[: values.numel()].copy_(values)
 
     def reset(self, optimizer_index: int) -> None:

@@ -62,7 +62,8 @@ def _trial(optimizer: Optimizer, spec: OptimizerSpec) -> str | None:
         other.detach().copy_(one.detach())
     for group in (group for copy in copies for group in copy.param_groups if group.get("lr") == 0):
         group["lr"] = 1e-3  # a warm-up begins at 0, where any two optimizers agree
-    before, generator = hyperparameters(copies[0]), torch.Generator().manual_seed(2)
+    before = hyperparameters(copies[0])
+    generator = torch.Generator().manual_seed(2)
     for _ in range(TRIAL_STEPS):
         for one, other in pairs:
             one.grad = torch.randn(one.shape, dtype=one.dtype, generator=generator, device="cpu")

@@ -186,7 +186,8 @@ class RemoteRows:
         return None
 
     def _request(self, ids: np.ndarray, after: int) -> PendingRows:
-        dtype, dim = dtype_of(self._spec.dtype), self._spec.dim
+        dtype = dtype_of(self._spec.dtype)
+        dim = self._spec.dim
         if self._shards == 1:
             requests = self._requests.pull(self._index, [(0, ids)], after)
             return PendingRows(requests, lambda: from_bytes(self._requests.wait(requests)[0], dtype, (len(ids), dim)))
@@ -209,7 +210,8 @@ class RowCache:
 
     def __init__(self, spec: TableSpec, max_staleness: int) -> None:
         self._max_staleness = max_staleness
-        self._dim, self._dtype = spec.dim, dtype_of(spec.dtype)
+        self._dim = spec.dim
+        self._dtype = dtype_of(spec.dtype)
         self._clear()
 
     def _clear(self) -> None:

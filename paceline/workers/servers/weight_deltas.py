@@ -88,7 +88,8 @@ class DeltaEncoder:
     def encode_for(self, chunk: Chunk, version: int, held: dict[int, int]) -> tuple[bool, str, list[Bytes]]:
         """Return (is_delta, codec's name, payload) for a worker with the reference copies `held`, and update `held`."""
         copy = self._publish(chunk, version)
-        has, held[chunk.index] = held.get(chunk.index), copy.number
+        has = held.get(chunk.index)
+        held[chunk.index] = copy.number
         if has == copy.number:
             return True, self.codec.name, []
         if has == copy.before:
@@ -96,7 +97,8 @@ class DeltaEncoder:
         return False, self.codec.name, [as_bytes(copy.values)]
 
     def _publish(self, chunk: Chunk, version: int) -> Reference:
-        last, exact = self._copies.get(chunk.index), self._exact[chunk.index]
+        last = self._copies.get(chunk.index)
+        exact = self._exact[chunk.index]
         if last is not None and last.version == version:
             return last
         if last is None:

@@ -118,7 +118,9 @@ class ServerExchange(SwitchableExchange):
     def join(
         self, model: nn.Module, optimizers: Sequence[Optimizer], data: m.DataSpec, expected_weight: Callable[[], float]
     ) -> JoinResult:
-        job, client, embeddings = self._job, self._client, find_embeddings(model)
+        job = self._job
+        client = self._client
+        embeddings = find_embeddings(model)
         spec = describe(model, optimizers)
         if job.merge == "radial":  # needs each tensor whole on one server
             whole = tuple(msgspec.structs.replace(optimizer, elementwise=False) for optimizer in spec.optimizers)
@@ -138,7 +140,8 @@ class ServerExchange(SwitchableExchange):
         self._codecs = ChunkCodecs(spec)
         self._codecs.for_setting(job.codec_down)  # so that the name of a custom codec need not be parsed
         self._decoder = decoder = DeltaDecoder(self._codecs)
-        self._archive, self._frozen = FrozenArchive(client, replica), FrozenTensors()
+        self._archive = FrozenArchive(client, replica)
+        self._frozen = FrozenTensors()
         self._receiver = receiver = WeightReceiver(client, self._arrived, replica, self._frozen, decoder)
         self._segment, self._shared = client.retry(lambda: share_memory(job, layout, client))
         early = job.overlap != "none" and job.accumulate == 1 and can_overlap(replica.device)
@@ -237,7 +240,9 @@ class ServerExchange(SwitchableExchange):
 
     def _use_weights_codec(self, name: str) -> None:
         """Ask the servers to compress the returned weights with this codec. No weights may be in flight."""
-        codec, decoder, replica = self._codecs.for_setting(name), self._decoder, self._replica
+        codec = self._codecs.for_setting(name)
+        decoder = self._decoder
+        replica = self._replica
         new = [chunk for chunk in replica.layout.chunks if any(codec.forms(chunk)) and not decoder.holds(chunk)]
         hashes = {chunk.index: decoder.start_from(chunk, replica.values(chunk)) for chunk in new}
         self._weights_codec = name
@@ -256,7 +261,8 @@ class ServerExchange(SwitchableExchange):
         self._pusher.is_paused = not is_allowed
 
     def exchange_deltas(self, anchor: nn.Module, outers: Sequence[Optimizer], codec: str) -> None:
-        client, layout = self._client, self._replica.layout
+        client = self._client
+        layout = self._replica.layout
         chunk_codec = self._codecs.for_setting(codec)
         self._replica = replica = replica_of(anchor, layout, self.spec, remember=codec != "none")
         replica.accept_edits([chunk for chunk in layout.chunks if chunk.kind != "frozen"])
@@ -320,8 +326,12 @@ class ServerExchange(SwitchableExchange):
 
     def _push(self, contribution: Contribution) -> m.Announce:
         """Send the remaining gradients and the script's edits, and return the step's announcement."""
-        optimizer_index, weight, gradients = contribution.part, contribution.weight, contribution.gradients
-        pusher, step, bad = self._pusher, self.steps[optimizer_index], None
+        optimizer_index = contribution.part
+        weight = contribution.weight
+        gradients = contribution.gradients
+        pusher = self._pusher
+        step = self.steps[optimizer_index]
+        bad = None
         if weight > 0:
             if not pusher.finish(optimizer_index, gradients):
                 bad = self._replica.first_nonfinite(gradients, optimizer_index)
@@ -354,7 +364,8 @@ class ServerExchange(SwitchableExchange):
 
     def _sample_weights(self) -> m.WeightSample:
         """Trained weights are comparable only if all workers receive each version, and without loss."""
-        job, replica = self._job, self._replica
+        job = self._job
+        replica = self._replica
         is_exact = (
             job.when.in_step and job.codec_down == "none" and not (self._exchanges_deltas or self._receiver.codec)
         )

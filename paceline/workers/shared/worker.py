@@ -152,7 +152,8 @@ class SharedMemoryExchange(Exchange):
             copy.pull()
 
     def contribute(self, contribution: Contribution) -> StepResult:
-        optimizer_index, step = contribution.part, self.steps[contribution.part]
+        optimizer_index = contribution.part
+        step = self.steps[contribution.part]
         with self._pause.step():
             if has_stepped := has_usable_gradient(self._job, self._client, self._replica, contribution, step):
                 self.publish_edits()

@@ -363,7 +363,8 @@ class FileCalls:
         return os.path.isdir(path) and not is_own and (has_project or path in journal.removed)
 
     def _rename(self, plain: Function, /, src: Any, dst: Any, **kwargs: Any) -> None:
-        source, target = self._place.own_path(src), self._place.own_path(dst)
+        source = self._place.own_path(src)
+        target = self._place.own_path(dst)
         if target is None:
             plain(src, dst, **kwargs)
             return

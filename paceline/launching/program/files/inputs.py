@@ -18,7 +18,8 @@ MAX_DATA_FILES = 500
 """A setup may read a whole dataset. Beyond this many inputs, only `SETTINGS` count."""
 
 SETTINGS = (".py", ".sh", ".yaml", ".yml", ".toml", ".ini", ".cfg", ".env", ".gin")
-SAMPLES, SAMPLE_BYTES = 64, 1 << 16
+SAMPLES = 64
+SAMPLE_BYTES = 1 << 16
 WORD = re.compile(rb"[A-Za-z_]\w*")
 
 

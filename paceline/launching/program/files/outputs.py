@@ -19,7 +19,9 @@ from typing import NamedTuple
 from paceline.launching.program.files.journal import Journal, upwards
 from paceline.launching.program.files.place import OWNER, Place
 
-FOLDER, LISTING, APPENDS = "kept-files", "listing.json", "appends"
+FOLDER = "kept-files"
+LISTING = "listing.json"
+APPENDS = "appends"
 
 WEIGHTS = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
 MAX_COPIED_BYTES = 32 << 20
@@ -174,7 +176,8 @@ class Outputs:
     def shorten(self, sizes: Mapping[str, int], kept: Mapping[str, KeptFile]) -> None:
         """Cut the logs back to these `sizes`, because the run will write the rest again. Other runs' lines stay."""
         for path in {*sizes, *self.appended()} & kept.keys():
-            size, span = sizes.get(path), self._own_span(path)
+            size = sizes.get(path)
+            span = self._own_span(path)
             length = os.path.getsize(path)
             if span is not None:
                 size = span[0] if size is None else size

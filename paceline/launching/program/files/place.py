@@ -8,7 +8,8 @@ import site
 import sys
 from pathlib import Path
 
-FILE, TRAINING = "files", "files-training"
+FILE = "files"
+TRAINING = "files-training"
 """In a copy's channel folder, the stored `Place`, and the mark that the copy's setup is over."""
 
 OWNER = "0"

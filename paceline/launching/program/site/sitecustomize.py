@@ -15,7 +15,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-FOLDER, SEED = "PACELINE_PROGRAM", "PACELINE_PROGRAM_SEED"
+FOLDER = "PACELINE_PROGRAM"
+SEED = "PACELINE_PROGRAM_SEED"
 CHECK = "check"
 RANK = "rank"
 """As in `channel.py`."""
@@ -149,7 +150,8 @@ def _start(folder: str) -> None:
     if not os.environ[SEED].startswith("="):  # That marks a repetition of the training process.
         seed = _child_seed(seed, folder)
     os.environ[SEED] = str(seed)
-    environment, working_folder = {**os.environ, SEED: f"={seed}"}, os.getcwd()
+    environment = {**os.environ, SEED: f"={seed}"}
+    working_folder = os.getcwd()
     own_seed = ProcessSeed(seed)
 
     def on_torch(_torch: Any) -> None:

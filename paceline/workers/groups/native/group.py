@@ -41,7 +41,9 @@ class NativeGroup:
         timeout_s: float = TIMEOUT_S,
         links_all: bool = False,
     ) -> None:
-        self.rank, self.size, self.device = rank, len(members), torch.device("cpu")
+        self.rank = rank
+        self.size = len(members)
+        self.device = torch.device("cpu")
         hosts = [member.host or f"that of {index}" for index, member in enumerate(members)]
         is_one_host = shared_memory.is_available() and self.size > 1 and len(set(hosts)) == 1
         places = zip(racks, hosts, strict=True) if racks else zip(hosts)

@@ -153,7 +153,8 @@ class PeerEndpoint:
     def register(self, peers: PeerLinks) -> None:
         """Accept connections for this generation, in addition to earlier ones that are still open."""
         self._open = [earlier for earlier in self._open if not earlier.is_closed] + [peers]
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for hello, connection in early:
             self.route(hello, connection)
 
@@ -180,7 +181,8 @@ class PeerConnection:
     ) -> None:
         self.peers: PeerLinks | None = None
         self.index = -1
-        self._endpoint, self._on_unused = endpoint, on_unused
+        self._endpoint = endpoint
+        self._on_unused = on_unused
         _limit_silence(sock)
         self.link = endpoint.loop.attach(sock, DECODER, self._on_message, self._on_closed, self._allocate)
 
@@ -255,7 +257,8 @@ class PeerLinks:
         """Connect to all partners in the background."""
         self.listener = listener
         self.loop.call(self._endpoint.register, self)
-        host, has_router = self._members[self.index].host, self._endpoint.router is not None
+        host = self._members[self.index].host
+        has_router = self._endpoint.router is not None
         far = [index for index in self._partners if has_router and not (host and self._members[index].host == host)]
         for index in far:
             self._find_route(index)
@@ -298,7 +301,8 @@ class PeerLinks:
 
         if (router := self._endpoint.router) is None or not is_wanted():
             return
-        peer, pair = self._members[index], [self._members[each] for each in sorted((index, self.index))]
+        peer = self._members[index]
+        pair = [self._members[each] for each in sorted((index, self.index))]
         key = hashlib.sha256(repr([self.generation, *((each.host, each.address) for each in pair)]).encode()).digest()
         router.open(
             Target(peer.address, peer.host, self._endpoint.token_of(peer.host)),
@@ -341,7 +345,8 @@ class PeerLinks:
                 connection.link.close()
             return
         self._chosen.add(index)
-        connection.peers, connection.index = self, index
+        connection.peers = self
+        connection.index = index
         self._connections.append(connection)
         connection.link.send(PeerHello(self.generation, self.index))
         if self.is_closed:
@@ -351,7 +356,8 @@ class PeerLinks:
         """Register an identified peer. One with a higher index has chosen this connection, and needs a reply."""
         if index > self.index:
             connection.link.send(PeerHello(self.generation, self.index))
-            connection.peers, connection.index = self, index
+            connection.peers = self
+            connection.index = index
             self._connections.append(connection)
         if self.is_closed:
             self._close()
@@ -376,17 +382,20 @@ class PeerLinks:
 
     def _abort(self, reason: str) -> None:
         if not self.is_closed:
-            self.is_closed, self._abort_reason = True, reason
+            self.is_closed = True
+            self._abort_reason = reason
             self._close()
 
     def _leave(self, operations: int) -> None:
         if not self.is_closed:
-            self.is_closed, self._leave_message = True, Leave(operations)
+            self._leave_message = Leave(operations)
+            self.is_closed = True
             self._close()
 
     def _close(self) -> None:
         """Close all connections, including those that arrived after the group ended."""
-        connections, self._connections = self._connections, []
+        connections = self._connections
+        self._connections = []
         for connection in connections:
             if self._leave_message is not None:
                 connection.link.send(self._leave_message)

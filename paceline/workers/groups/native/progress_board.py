@@ -39,7 +39,8 @@ class ProgressBoard:
     """One member's view of the board. Each operation in flight has a handle and a small buffer for every member."""
 
     def __init__(self, segment: Segment, rank: int, size: int) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self._words = segment.view(0, size * CACHE_LINE_BYTES).cast("q")
         self._lines = range(0, len(self._words), CACHE_LINE_BYTES // 8)
         self._mine = self._lines[rank]

@@ -161,7 +161,8 @@ class SharedMemoryAllReduce:
         ]
         if len({tensor.numel() for tensor in inputs}) > 1:
             raise ValueError(f"members sum {[tensor.numel() for tensor in inputs]} values")
-        line, numel = CACHE_LINE_BYTES // dtype.itemsize, inputs[0].numel()
+        line = CACHE_LINE_BYTES // dtype.itemsize
+        numel = inputs[0].numel()
         start, stop = (numel * rank // self.size // line * line for rank in (self._rank, self._rank + 1))
         stop = numel if self._rank == self.size - 1 else stop
         return list(zip(*(tensor[start:stop].split(CHUNK_BYTES // dtype.itemsize) for tensor in inputs), strict=True))

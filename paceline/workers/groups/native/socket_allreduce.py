@@ -18,7 +18,8 @@ from paceline.workers.groups.native.peer_links import Ack, Message, PeerLinks, S
 from paceline.workers.groups.native.shared_buffers import SharedBuffers
 from paceline.workers.groups.native.shared_memory_allreduce import WIDER
 
-MIN_BYTES, MAX_BYTES = 64 << 10, 4 << 20
+MIN_BYTES = 64 << 10
+MAX_BYTES = 4 << 20
 """Bounds on the message size. A move is split in four for pipelining, but each message wakes a process."""
 
 Received = tuple[SumChunk, memoryview | None]
@@ -161,7 +162,8 @@ class SocketAllReduce:
 
     def _receive(self, number: int, total: PendingSum, index: int) -> bool:
         """Apply a peer's received chunks in order. Return whether any could be applied."""
-        moves, received = total.incoming[index], self._received.get((number, index))
+        moves = total.incoming[index]
+        received = self._received.get((number, index))
         if not moves or not received:
             return False
         has_moved = False
@@ -187,9 +189,11 @@ class SocketAllReduce:
         return has_moved
 
     def _send(self, number: int, total: PendingSum, index: int) -> None:
-        link, moves = self._peers.links.get(index), total.outgoing[index]
+        link = self._peers.links.get(index)
+        moves = total.outgoing[index]
         while link is not None and moves and (ready := moves[0].ready - moves[0].done):
-            start, stop = moves[0].done, moves[0].done + min(ready, total.segment(moves[0].move))
+            start = moves[0].done
+            stop = moves[0].done + min(ready, total.segment(moves[0].move))
             if index in self._same_host:
                 link.send(SumChunk(number, start, stop, self._buffers.handle(total.values[start:stop])))
             else:
