@@ -3,6 +3,7 @@
 A train function becomes the command that calls it, so every check runs a command several times.
 
 1. `runner.py` orders the runs of each mode, and `runs.py` starts one. `joining.py` keeps a joined machine in them all.
+   `local_torchrun.py` starts the plain runs of `ddp`.
 2. `comparison.py` judges their `records.py`, and `report.py` writes the result.
 3. `sandbox.py` protects the user's files inside the program, and `kept_files.py` from outside.
 4. `program_side.py` prepares each process of the program. It starts a subclass of `recorder.py`:

@@ -33,6 +33,7 @@ from paceline.store.checkpoints import checkpoint_folder
 from paceline.train.data.epoch_order import digest
 from paceline.utils.advice import reworded
 from paceline.utils.log import PREFIX
+from paceline.utils.phrases import plural
 
 REPORT = "report.txt"
 EXAMPLE = "paceline check --machines 2 -- python train.py"
@@ -241,9 +242,7 @@ class _Check(ABC):
         if "agrees" not in (findings["gradients"].status, findings["weights"].status):
             return findings["gradients"]
         count = expected.last_step - done
-        return Finding(
-            "agrees", f"{count} step{'s' * (count > 1)} in new processes, from the checkpoint of step {done}"
-        )
+        return Finding("agrees", f"{plural(count, 'step')} in new processes, from the checkpoint of step {done}")
 
     def _cause_after_resume(self, done: int, step: int) -> str:
         return (
@@ -350,7 +349,7 @@ class _DdpCheck(_Check):
         ranks = launch_commands.arrange(
             rank, workers=workers, devices=None, has_listen=False, max_restarts=None
         ).workers
-        torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+        torchrun = [sys.executable, "-m", "paceline.check.local_torchrun"]
         variables = [f"{name}={value}" for name, value in rank.environment.items() if not name.startswith("MASTER_")]
         variables.append(f"GLOO_SOCKET_IFNAME={socket.if_indextoname(1)}")  # All ranks are here, so loopback suffices.
         words = [*torchrun, f"--nproc-per-node={ranks}", "--no-python", "env", *variables, *command.resolve(rank.words)]
@@ -388,7 +387,7 @@ class _WorkersCheck(_Check):
         job = self._job
         findings = self._report.findings
         is_split = job.parallel.ranks > 1
-        self._report.way = f"{job.workers} worker{'s' * (job.workers > 1)}" + f", {job.parallel}" * is_split
+        self._report.way = plural(job.workers, "worker") + f", {job.parallel}" * is_split
         self._fields = {"keeps_dropout": True}
         first = self._start(self._report.way, job, "workers", steps, trace=self._trace("first"))
         if isinstance(first.error, ScriptError) and not first.steps:
