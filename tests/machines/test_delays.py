@@ -267,7 +267,6 @@ def llama(folder, bits=0, is_reentrant=None):
     )
     model = transformers.LlamaForCausalLM(config)
     if bits:
-        pytest.importorskip("bitsandbytes")
         model.save_pretrained(folder)
         quantization = transformers.BitsAndBytesConfig(**{f"load_in_{bits}bit": True})
         model = transformers.AutoModelForCausalLM.from_pretrained(folder, quantization_config=quantization)
@@ -298,6 +297,8 @@ MODELS = {
 def test_the_passes_of_ordinary_models_are_queued(way, name, tmp_path, monkeypatch):
     if name != "bert":  # Its position ids are a buffer.
         monkeypatch.setattr(delays, "MAX_COPIED_BYTES", 0)
+    if name == "qlora":  # A fork cannot skip the test.
+        pytest.importorskip("bitsandbytes")
     ids = torch.randint(64, (2, 8))
     MODELS["lora" if name == "qlora" else name](tmp_path)  # The forks then need not import the libraries.
 
