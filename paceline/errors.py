@@ -19,6 +19,9 @@ from paceline.utils.advice import reworded
 
 ACCEPT_FIX = "To continue with the change on purpose, resume with --accept-changes"
 
+MAX_LISTED_CHOICES = 20
+"""A longer list would bury the suggestion that precedes it."""
+
 
 class PacelineError(Exception):
     """The base of all paceline errors.
@@ -225,7 +228,7 @@ def by_name(name: str) -> type[PacelineError]:
 
 
 def nearest(word: str, choices: list[str]) -> str:
-    """Return a fix that suggests the closest choice.
+    """Return a fix that suggests the closest choice. It lists all of them if they are few, or if none is close.
 
     >>> nearest("qourum", ["bsp", "quorum"])
     "did you mean 'quorum'? Known: bsp, quorum"
@@ -235,4 +238,7 @@ def nearest(word: str, choices: list[str]) -> str:
     alike = {choice.lower(): choice for choice in choices}
     close = [alike[found] for found in difflib.get_close_matches(word.lower(), alike, n=1, cutoff=0.5)]
     known = "Known: " + ", ".join(choices)
-    return f"did you mean {close[0]!r}? {known}" if close else known
+    if not close:
+        return known
+    question = f"did you mean {close[0]!r}?"
+    return question if len(choices) > MAX_LISTED_CHOICES else f"{question} {known}"

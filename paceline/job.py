@@ -85,8 +85,8 @@ class Job:
     when: Policy = field(default_factory=lambda: _DEFAULT_POLICY)
     """The consistency policy: which gradients make an update, and how long workers wait for stragglers."""
     workers: int = 2
-    """The number of workers. With a range such as "2:8", training starts with 2 and admits up to 8. With `machines`,
-    the default is 1."""
+    """The number of workers. With a range such as "2:8", training starts with 2 and admits up to 8. The default is 2,
+    but 1 with `machines` and under `paceline run`."""
     most_workers: int = 0
     """The maximum number of workers in an elastic run; 0 means the same as `workers`."""
     via: str = "servers"
@@ -206,9 +206,10 @@ class Job:
     log_with: Literal["none", "tensorboard", "mlflow", "wandb"] = "none"
     """The experiment tracker that receives the settings and metrics. Its failure never stops training."""
     machines: int = 1
-    """The number of joined machines that form one worker. The script sees one process. Unless `parallel` gives a split,
-    they measure themselves, and divide each batch, form a pipeline or leave machines out, whichever is fastest.
-    With a range such as "1:4", they may come and go."""
+    """The number of machines that form one worker. The script sees one process. Unless `parallel` gives a split, they
+    measure themselves, and take turns, divide each batch, form a pipeline or leave machines out, whichever is fastest.
+    With a range such as "1:4", they may come and go. The default is 1, but `paceline run` without `workers` takes 2,
+    or this machine and its `hosts`."""
     on_mismatch: Literal["auto", "stop", "warn", "ignore"] = "auto"
     """What happens when workers differ in their data, code, weights or hyperparameters, or when a script's loss or its
     changes to gradients may not average as in one process. "auto" warns, but refuses a worker that joins with other
@@ -468,6 +469,14 @@ def is_parallel_key(key: str) -> bool:
     return key not in values.field_types(Job) and parallelism.canonical_key(key) in values.field_types(Parallel)
 
 
+def check_known(key: str) -> None:
+    """Raise JobError, with the nearest name, unless `key` is a setting."""
+    known = [*values.field_types(Job), *values.field_types(Parallel), "preset"]
+    if canonical(key, known) not in known:
+        meant = migration.RENAMED_KEYS.get(key, key)
+        raise JobError(f"unknown setting {key!r}", nearest(meant, known))
+
+
 def job(base: Job | None = None, **changes: Any) -> Job:
     """Return a job with some settings changed.
 
@@ -487,9 +496,7 @@ def job(base: Job | None = None, **changes: Any) -> Job:
         earlier = parallelism.given_settings(changes.get("parallel", (base or Job()).parallel))
         changes["parallel"] = earlier | parallelism.given_settings(split)
     for key in changes:
-        if key not in names:
-            meant = migration.RENAMED_KEYS.get(key, key)
-            raise JobError(f"unknown setting {key!r}", nearest(meant, [*names, *values.field_types(Parallel)]))
+        check_known(key)
     if "machines" in changes:  # A fixed number replaces a range.
         changes.setdefault("fewest_machines", 0)
     base = base or Job()

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from paceline.check.records import StepRecord, TensorRecord
 from paceline.check.report import Finding
+from paceline.utils.phrases import plural
 
 Vector = NDArray[np.float64]
 
@@ -143,7 +144,7 @@ class Comparison:
             share = self._usual_spread.get(steps[0], 0.0)
             by = f" by {_percent(share)}" if share else ""
             return Finding("not checked", f"two plain runs already differ{by} at step {steps[0]}", UNREPEATABLE)
-        detail = f"{len(errors)} step{'s' * (len(errors) > 1)}, off by {_percent(max(errors))}{unit}"
+        detail = f"{plural(len(errors), 'step')}, off by {_percent(max(errors))}{unit}"
         detail += f", where rounding allows {_percent(max(tolerances))}"
         return Finding("agrees", detail + ". In the others, two plain runs differ too" * (len(errors) < len(steps)))
 

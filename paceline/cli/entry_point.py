@@ -158,6 +158,9 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         elif not equals:
             value = next(rest, "")
             if not value or value.startswith("--"):
+                from paceline.job import check_known
+
+                check_known(path.partition(".")[0])  # It may be a mistyped switch, which takes no value.
                 raise JobError(f"{flag} has no value", f"write it as {flag} VALUE")
         if path == "env":  # As with docker, the flag may be repeated.
             named = [*named, value] if value else []

@@ -28,7 +28,7 @@ GROUPS = {
         "scheduler_steps",
     ),
     "Local SGD": ("autotune", "every", "outer", "parts", "delay", "mix", "merge"),
-    "Large models": ("machines", "fewest_machines", "parallel", "precision", "recompute"),
+    "Machines and large models": ("machines", "fewest_machines", "parallel", "precision", "recompute"),
     "Programs written for torchrun": ("ddp", "max_restarts"),
     "Fault tolerance": (
         "on_failure",
@@ -135,7 +135,7 @@ def _choices(kind: Any) -> str:
 
 
 def _default(field: dataclasses.Field[Any]) -> str:
-    if field.name == "save_every":  # It depends on the command, as its description says.
+    if field.name in ("machines", "workers", "save_every"):  # They depend on the command, as their descriptions say.
         return ""
     made = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
     return "" if made in ([], {}) else shown_value(made)

@@ -148,7 +148,8 @@ def parse(text: str) -> Codec:
     kind, _, rest = (AUTO if text == "auto" else text).partition(":")
     if kind not in REGISTRY:
         meant = "auto" if kind == "adaptive" else kind  # They mean the same, but are not spelt alike.
-        raise JobError(f"codec = {text!r}", nearest(meant, list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))))
+        known = list(dict.fromkeys([*USUAL_NAMES, *REGISTRY]))
+        raise JobError(f"codec = {text!r} is not known", nearest(meant, known))
     cls = REGISTRY[kind]
     names = [field.name for field in dataclasses.fields(cls)]
     words = [word.strip() for word in rest.split(",")] if rest else []

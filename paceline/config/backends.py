@@ -133,9 +133,9 @@ def parse(text: str) -> Via:
     kind, _, setting = text.partition(":")
     if kind == "ddp":
         fix = "did you mean 'allreduce'? A program that is written for torchrun needs `paceline run --ddp`"
-        raise JobError(f"via = {text!r}", fix)
+        raise JobError(f"via = {text!r} is not known", fix)
     if kind not in KINDS:
-        raise JobError(f"via = {text!r}", nearest(kind, list(KINDS)))
+        raise JobError(f"via = {text!r} is not known", nearest(kind, list(KINDS)))
     cls = KINDS[kind]
     fields = dataclasses.fields(cls)
     if not setting:

@@ -71,8 +71,9 @@ def convert(name: str, kind: Any, value: Any, strict: bool = False) -> Any:
     except UnitError as error:
         raise JobError(f"{name}: {error.what}", error.fix) from None
     except msgspec.ValidationError as error:
-        fix = nearest(str(value), choices) if choices else FIXES.get(kind, str(error))
-        raise JobError(f"{name} = {value!r}", fix) from None
+        if choices:
+            raise JobError(f"{name} = {value!r} is not known", nearest(str(value), choices)) from None
+        raise JobError(f"{name} = {value!r}", FIXES.get(kind, str(error))) from None
 
 
 def _from_text(name: str, kind: Any, text: str) -> Any:

@@ -7,6 +7,7 @@ from pathlib import Path
 from paceline.costs.units import Bytes, UnitError
 from paceline.errors import JobError
 from paceline.launching.project.rules import STARTED_IN
+from paceline.utils.phrases import plural
 
 STAGE_FOLDER = "runs/.stages"
 
@@ -57,6 +58,6 @@ def _parse_devices(devices: int | str) -> int:
         fix = 'give "all" or a count, such as 2, and choose among GPUs with CUDA_VISIBLE_DEVICES'
         raise JobError(f"devices = {devices!r} is not a number of devices", fix)
     if int(text) > max(1, visible):
-        what = f"devices = {text}, but this process sees {visible} GPU{'s' * (visible != 1)}"
+        what = f"devices = {text}, but this process sees {plural(visible, 'GPU')}"
         raise JobError(what, 'give "all", or check CUDA_VISIBLE_DEVICES and PACELINE_DEVICE')
     return int(text)

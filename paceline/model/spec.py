@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from paceline.model.table_spec import TableSpec
+from paceline.utils.phrases import plural
 from paceline.utils.records import Record
 
 FROZEN = -1
@@ -87,7 +88,7 @@ def difference(a: ModelSpec, b: ModelSpec) -> str | None:
 
 def _count(ours: tuple[OptimizerSpec, ...], theirs: tuple[OptimizerSpec, ...]) -> str | None:
     same = len(ours) == len(theirs)
-    return None if same else f"it has {len(theirs)} optimizer{'s' * (len(theirs) != 1)}, not {len(ours)}"
+    return None if same else f"it has {plural(len(theirs), 'optimizer')}, not {len(ours)}"
 
 
 def _named(

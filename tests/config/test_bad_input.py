@@ -63,6 +63,8 @@ def command(*argv: str) -> tuple[int, str]:
         (["train", f"{SCRIPT}:fit", "--machines", "2", "--shares", "3:1"], "give numbers with commas"),
         (["train", f"{SCRIPT}:fit", "--workers", "0"], "workers must be 1 or more"),
         (["train", f"{SCRIPT}:fit", "--workers"], "--workers has no value"),
+        (["train", f"{SCRIPT}:fit", "--dpp"], "unknown setting 'dpp'"),
+        (["train", f"{SCRIPT}:fit", "--when.slack"], "--when.slack has no value"),
         (["train", f"{SCRIPT}:fit", "--on-failure", "contine"], "did you mean 'continue'"),
         (["train", f"{SCRIPT}:fitt"], "did you mean 'fit'"),
         (["train", f"{SCRIPT}:two_arguments"], "cannot be called with one worker"),

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 from paceline.costs.units import Bytes
 from paceline.errors import JobError
 from paceline.protocol import messages as m
+from paceline.utils.phrases import plural
 
 MAX_FILE_BYTES = 200_000_000
 MAX_TOTAL_BYTES = 1_000_000_000
@@ -149,4 +150,4 @@ def shortened(names: Sequence[str], limit: int) -> str:
 
 def count_and_size(files: Sequence[m.ProjectFile]) -> str:
     """Return text such as "3 files, 50 MB"."""
-    return f"{len(files)} file{'s' * (len(files) != 1)}, {Bytes(sum(file.nbytes for file in files))}"
+    return f"{plural(len(files), 'file')}, {Bytes(sum(file.nbytes for file in files))}"

@@ -28,6 +28,7 @@ from paceline.launching.ssh.login import Login
 from paceline.launching.ssh.messages import Attach, Ready
 from paceline.links.transport.address import parse
 from paceline.store.run import run_id
+from paceline.utils.phrases import plural
 
 logger = logging.getLogger(__name__)
 
@@ -212,9 +213,7 @@ def check_places(job: Job, started: int) -> None:
     flag = "--machines" if job.machines > 1 else "--workers"
     starts = f"this machine and --hosts {','.join(job.hosts)} start {started} copies of the program"
     if started > most:
-        raise JobError(
-            f"{starts}, but the run has only {most} place{'s' * (most > 1)}", f"leave {flag} out, or raise it"
-        )
+        raise JobError(f"{starts}, but the run has only {plural(most, 'place')}", f"leave {flag} out, or raise it")
     if started < fewest and not job.listen:
         fix = f"leave {flag} out, name more hosts, or add --listen so that other machines can join"
         raise JobError(f"{starts}, but the run needs {fewest}", fix)

@@ -22,6 +22,7 @@ from paceline.machines.choice.ways import (
 from paceline.machines.divided.cost import DivisionCost
 from paceline.split.sharing.messages import INT8_SCALE
 from paceline.sums.auto_codec import hint_line
+from paceline.utils.phrases import plural
 
 HINT_GAIN = 1.2
 """A setting that changes the result is mentioned if it should be this many times as fast."""
@@ -94,7 +95,7 @@ def machine_lines(profile: Profile, machines: Sequence[int]) -> list[str]:
     """Return each machine's speed, memory and link."""
     lines = []
     for number, each in zip(machines, profile.machines, strict=True):
-        facts = [f"{Seconds(each.pass_s(profile.rows))} for a pass over {profile.rows} row{'s' * (profile.rows > 1)}"]
+        facts = [f"{Seconds(each.pass_s(profile.rows))} for a pass over {plural(profile.rows, 'row')}"]
         facts += [f"{Bytes(each.memory_bytes)} of memory"] if each.memory_bytes < float("inf") else []
         facts += [f"{BitsPerSecond(each.bits_per_s)} and {Seconds(each.latency_s)} from machine 0"] if number else []
         lines.append(f"machine {number}: {', '.join(facts)}")
@@ -157,7 +158,7 @@ def _deciding_costs(profile: Profile) -> str:
     latency = Seconds(max(each.latency_s for each in profile.machines))
     parts = {
         f"waits {cost.norm_exchanges} times for the statistics of batch norm, {latency} away": cost.norm_exchanges,
-        f"joins {Bytes(cost.joined_bytes)} in {cost.joins} exchange{'s' * (cost.joins > 1)}": cost.joins,
+        f"joins {Bytes(cost.joined_bytes)} in {plural(cost.joins, 'exchange')}": cost.joins,
         f"leaves {cost.whole_share:.0%} of the work to every machine": round(100 * cost.whole_share),
     }
     found = [text for text, amount in parts.items() if amount]
@@ -204,7 +205,7 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
         reason = KINDS[best.kind].find_obstacle(obstacles) or obstacles.get(MICRO_BATCHES)
         return reason or "the model cannot be divided well", f"change that, or {in_turn}"
     if max(profile.rows, profile.passes_per_sum) <= len(chosen.ranks):
-        return f"a pass has only {profile.rows} row{'s' * (profile.rows > 1)}", f"use larger batches, or {in_turn}"
+        return f"a pass has only {plural(profile.rows, 'row')}", f"use larger batches, or {in_turn}"
     if (slowdown := own.pass_s(profile.rows) / (used.pass_s(profile.rows) or 1)) > SLOW and best_without(
         machines=all_with(passes_s=used.passes_s)
     ):

@@ -11,6 +11,7 @@ from paceline.store.events import event_types as ev
 from paceline.store.events.reader import replay
 from paceline.store.events.summary import Summary
 from paceline.store.events.time_left import rounded_duration
+from paceline.utils.phrases import plural
 
 LEADER_LOG = "events/worker-0.jsonl"
 
@@ -24,7 +25,7 @@ SAME_WORK = 1.25
 def closing_lines(folder: Path, summary: Summary) -> list[str]:
     """Return what was trained, how fast that was, and where the model is."""
     duration = in_seconds(summary.seconds) if summary.seconds < 120 else rounded_duration(summary.seconds)
-    totals = f"Trained {summary.updates:,} step{'s' * (summary.updates != 1)} in {duration}."
+    totals = f"Trained {plural(summary.updates, 'step')} in {duration}."
     for row in summary.workers:
         totals += "" if row.loss is None else f" The last loss was {row.loss:.4g}."
         totals += f" The loss was NaN or infinite {times(row.not_finite)}." if row.not_finite else ""

@@ -20,6 +20,7 @@ from paceline.store.events.logged_status import RELEVANT, logged_status
 from paceline.store.events.reader import numbered
 from paceline.store.events.time_left import LoopClock, estimate_run
 from paceline.store.events.totals import DEPARTED, Throughput, describe_machines, is_pooled_run
+from paceline.utils.phrases import plural
 
 WINDOW_S = 60.0
 WINDOW_STEPS = 20
@@ -131,7 +132,7 @@ def describe(logs: Mapping[str, SampledLog], now_s: float) -> Snapshot:
 
 def _settings(job: ev.Job, workers: Mapping[int, SampledLog]) -> str:
     policy = "auto" if job.autotune else job.when.get("kind", "unknown policy")
-    text = f"{policy} via {job.via}, {len(workers)} worker{'s' * (len(workers) != 1)}"
+    text = f"{policy} via {job.via}, {plural(len(workers), 'worker')}"
     ways = dict.fromkeys(chosen.way for log in workers.values() if (chosen := log.current(ev.Arrangement)))
     if job.machines > 1:  # One worker has no policy or backend to speak of.
         text = (f"{text} of " if len(workers) > 1 else "") + describe_machines(job.machines, job.fewest_machines)

@@ -6,6 +6,7 @@ from paceline.costs.hardware import Profile, Spread, Work
 from paceline.costs.units import BitsPerSecond, BytesPerSecond, FlopsPerSecond, Quantity, Seconds
 from paceline.monitor.report.summary_tables import in_bytes, show_table, table
 from paceline.store.events.cpu_steal import STEAL_THRESHOLD, describe_steal
+from paceline.utils.phrases import plural
 
 BUSY = 0.25
 """A load per core above this makes the measurements too low."""
@@ -70,6 +71,6 @@ def show(profile: Profile, console: Console) -> None:
         console.print(text, style="yellow", soft_wrap=True)
     for model in profile.models:
         size = f"{model.parameters} parameters ({in_bytes(model.parameters_bytes)})"
-        threads = f"{model.threads} thread{'s' * (model.threads > 1)}"
+        threads = plural(model.threads, "thread")
         text = f"{model.name}: {size}, a step takes {Seconds(model.step_s)} with {threads}"
         console.print(text, soft_wrap=True)

@@ -11,6 +11,7 @@ from typing import Self
 
 from paceline.protocol.messages.machines import MachineHello, Roster
 from paceline.protocol.status import Status
+from paceline.utils.phrases import plural
 
 SPARE_AFTER_S = 120.0
 """How long a spare machine waits for a missing one, which may only be asleep."""
@@ -288,7 +289,7 @@ class MachinePool[M: PoolMember]:
             holds_others = self.is_synchronous and any(group[0].is_connected for group in blocked)
             return Status("paused" if holds_others or blocked == groups else "training", self._holdup(blocked[0]))
         if self._is_full:
-            return Status("training", f"{len(free)} spare machine{'s' * (len(free) > 1)}") if free else None
+            return Status("training", plural(len(free), "spare machine")) if free else None
         if free or not self.members:
             count = min(self.size, sum(not each.is_spare for each in self.waiting))
             return Status("starting", f"{count} of {self.size} machines have joined" + " another worker" * bool(groups))

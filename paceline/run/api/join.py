@@ -24,6 +24,7 @@ from paceline.run.launcher.joined_program import join_program
 from paceline.run.launcher.joined_worker import begin
 from paceline.run.launcher.script_restart import RestartableJoin
 from paceline.train.worker import Joined
+from paceline.utils.phrases import plural
 
 logger = logging.getLogger(__name__)
 
@@ -151,5 +152,5 @@ def _announce(spec: ProcessSpec) -> None:
     if spec.rank or job.machines > 1:
         return
     least = job.workers
-    workers = f"{least} worker{'s' * (least > 1)}"
+    workers = plural(least, "worker")
     logger.info("joined %s as worker %d; training begins with %s", spec.folder, spec.index, workers)

@@ -23,6 +23,7 @@ from paceline.protocol.lifecycle.state_machine import Event
 from paceline.run.launcher.launcher import Launcher
 from paceline.store.run import Run
 from paceline.utils import signals
+from paceline.utils.phrases import plural
 
 
 class Serving:
@@ -124,15 +125,14 @@ def print_join_command(launcher: BaseLauncher) -> None:
 def join_instructions(launcher: BaseLauncher, shows_invitation: bool) -> str:
     """Return what the run waits for, and the command with which a machine joins it."""
     job = launcher.job
-    count = (
-        f"{job.workers} workers" if job.max_workers == job.workers else f"{job.workers} to {job.max_workers} workers"
-    )
+    is_elastic = job.max_workers > job.workers
+    count = f"{job.workers} to {job.max_workers} workers" if is_elastic else plural(job.workers, "worker")
     if job.machines > 1:
         count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
     if job.has_elastic_machines:
         count = f"{job.fewest_machines} to {count}"
     if job.ddp:
-        count = f"{job.workers} rank{'s' * (job.workers > 1)}"
+        count = plural(job.workers, "rank")
     if starts_all_machines(job):
         if job.hosts:
             return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."

@@ -11,6 +11,7 @@ from paceline.store.events.event_log import paths
 from paceline.store.events.reader import last, replay
 from paceline.store.events.restarts import read_handover
 from paceline.store.run import reopen
+from paceline.utils.phrases import plural
 
 
 def restart_point(folder: Path) -> int:
@@ -38,7 +39,7 @@ def rewind(folder: Path, job: Job, is_served: bool) -> tuple[str, str]:
         resumed_runs.clear(folder)
         return "", f"from the beginning: there is no checkpoint to continue from, so {known} updates are lost"
     lost = max(0, known - (saved := sum(again.manifest.versions)))
-    how = f"from checkpoint {again.manifest.number} at update {saved}, repeating {lost} update{'s' * (lost != 1)}"
+    how = f"from checkpoint {again.manifest.number} at update {saved}, repeating {plural(lost, 'update')}"
     return str(again.folder), how
 
 
