@@ -19,11 +19,13 @@ from paceline.costs.collectives import ring_all_reduce
 from paceline.costs.units import BitsPerSecond, Bytes, Count
 from paceline.links import transport
 from paceline.links.emulation import namespaces
+from paceline.sums.group_sum import GroupAverage
 from paceline.workers.groups.native.group import NativeGroup
 from paceline.workers.groups.native.peer_links import PeerEndpoint
 
 TOKEN = b"benchmark" * 4
-PORT, STORE_PORT = 7000, 7001
+STORE_PORT = 7000
+FIRST_PORT = 7001
 
 
 @dataclass(frozen=True)
@@ -34,15 +36,14 @@ class Member:
 
 
 class Ranks:
-    """Processes that run all-reduces. Rank i listens at `addresses[i]`, in the namespace `names[i]` and the rack
-    `racks[i]`."""
+    """Processes that run all-reduces. Rank i listens at `addresses[i]`, in the namespace `names[i]`."""
 
-    def __init__(self, addresses: Sequence[str], store: str, names: Sequence[str] = (), racks: str = "") -> None:
+    def __init__(self, addresses: Sequence[str], store: str, names: Sequence[str] = ()) -> None:
         self._pairs: list[Pair] = []
         try:
             for rank in range(len(addresses)):
                 with namespaces.inside(names[rank]) if names else contextlib.nullcontext():
-                    self._pairs.append(Pair(member, rank, addresses, store, bool(names), racks))
+                    self._pairs.append(Pair(member, rank, addresses, store, names))
             for pair in self._pairs:
                 pair.start()
         except BaseException:
@@ -71,19 +72,22 @@ class Ranks:
 
 
 def member(
-    pipe: Connection, _index: int, rank: int, addresses: Sequence[str], store: str, is_far: bool, racks: str
+    pipe: Connection, _index: int, rank: int, addresses: Sequence[str], store: str, names: Sequence[str]
 ) -> None:
     """One rank, which is a member of paceline's groups and of a Gloo group."""
-    os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if is_far else "lo"
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0" if names else "lo"
     endpoint = PeerEndpoint(addresses[rank], TOKEN)  # All ranks listen before the next call lets any of them dial.
     dist.init_process_group("gloo", init_method=store, rank=rank, world_size=len(addresses))
-    members = [Member(i, address, address if is_far else transport.host()) for i, address in enumerate(addresses)]
-    ways: dict[str, Callable[[torch.Tensor], object]] = {"gloo": dist.all_reduce}
+    members = [Member(i, address, names[i] if names else transport.host()) for i, address in enumerate(addresses)]
     groups = []
-    for generation, (way, where) in enumerate({"paceline": "", "racks": racks}.items()):
-        groups.append(NativeGroup(endpoint, generation, rank, members, where))
-        ways[way] = partial(add, groups[-1])
+    for generation, links_all in enumerate((False, True)):
+        groups.append(NativeGroup(endpoint, generation, rank, members, links_all=links_all))
         add(groups[-1], torch.zeros(1))  # all are there, before they turn to the next one
+    ways: dict[str, Callable[[torch.Tensor], object]] = {
+        "gloo": dist.all_reduce,
+        "paceline": partial(add, groups[0]),
+        "peer sum": partial(average_as_peers, groups[1]),
+    }
     memory: dict[int, torch.Tensor] = {}
 
     def time_sums(way: str, numel: int, count: int) -> float:
@@ -102,6 +106,15 @@ def member(
 def add(group: NativeGroup, values: torch.Tensor) -> None:
     group.begin(values)
     group.finish()
+
+
+def average_as_peers(group: NativeGroup, values: torch.Tensor) -> None:
+    """Take the sum that serves machines and codecs, without a codec."""
+    average = GroupAverage(group, None, {0: values}, ())
+    group.finish()
+    average.reduce([1.0] * group.size)
+    group.finish()
+    average.finish()
 
 
 def allreduce(long: bool = False) -> Iterator[dict[str, Any]]:
@@ -125,46 +138,39 @@ def allreduce(long: bool = False) -> Iterator[dict[str, Any]]:
 
 
 def allreduce_hosts(long: bool = False) -> Iterator[dict[str, Any]]:
-    """All-reduce between network namespaces: a ring compared with its formula and Gloo, and two racks."""
+    """All-reduce between network namespaces, compared with its formula, Gloo and the sum that serves machines."""
     if lacking := namespaces.why_unavailable():
         raise ImportError(lacking)
-    addresses = [f"tcp:{namespaces.address(rank)}:{PORT}" for rank in range(4)]
-    store = f"tcp://{namespaces.address(0)}:{STORE_PORT}"
-    how = "the time of one sum on the slowest rank; the sides take turns"
+    rate = 1e9
+    numel = 25_000_000
     repetitions = 21 if long else 5
-
-    rate, numel = 1e9, 25_000_000
-    with namespaces.star(4, rate) as names, Ranks(addresses, store, names) as ranks:
-        cases = {way: ranks.case(way, numel) for way in ("gloo", "paceline")}
-        interleave(cases, 1)
-        seen = interleave(cases, repetitions)
     formula = float(ring_all_reduce(Bytes(4 * numel), Count(4), BitsPerSecond(rate)))
-    for other, taken, target in (("the formula", [formula] * repetitions, 0.9), ("Gloo", seen["gloo"], None)):
-        yield row(
-            f"allreduce_hosts: ring of 100 MB over 4 hosts at 1 Gbit/s, {other} / paceline",
-            (taken, seen["paceline"]),
-            target,
-            cases=(other, "paceline"),
-            how=how,
-            higher_is_better=True,
-        )
 
-    rate, between, numel = 4e8, 1e8, 2_500_000
-    in_turn = (0, 2, 1, 3)  # each neighbour in the flat ring is in the other rack
-    addresses = [addresses[host] for host in in_turn]
+    ring = _time_between_hosts((0, 1, 2, 3), rate, numel, repetitions)
+    ring["the formula"] = [formula] * repetitions
+    shared_hosts = _time_between_hosts((0, 0, 1, 1), rate, numel, repetitions)
+    for what, seen in (("ring of 100 MB over 4 hosts", ring), ("100 MB over 2 hosts of 2 ranks", shared_hosts)):
+        for other in [way for way in seen if way != "paceline"]:
+            yield row(
+                f"allreduce_hosts: {what} at 1 Gbit/s, {other} / paceline",
+                (seen[other], seen["paceline"]),
+                0.9 if other == "the formula" else None,
+                cases=(other, "paceline"),
+                how="the time of one sum on the slowest rank; the sides take turns",
+                higher_is_better=True,
+            )
+
+
+def _time_between_hosts(
+    hosts: Sequence[int], bits_per_s: float, numel: int, repetitions: int
+) -> dict[str, list[float]]:
+    """Return each way's seconds for a sum among ranks that run on these `hosts`."""
+    addresses = [f"tcp:{namespaces.address(host)}:{FIRST_PORT + rank}" for rank, host in enumerate(hosts)]
+    store = f"tcp://{namespaces.address(0)}:{STORE_PORT}"
     with (
-        namespaces.racks([2, 2], rate, between) as names,
-        Ranks(addresses, store, [names[host] for host in in_turn], "abab") as ranks,
+        namespaces.star(len(set(hosts)), bits_per_s) as names,
+        Ranks(addresses, store, [names[host] for host in hosts]) as ranks,
     ):
-        cases = {way: ranks.case(way, numel) for way in ("gloo", "paceline", "racks")}
+        cases = {way: ranks.case(way, numel) for way in ("gloo", "peer sum", "paceline")}
         interleave(cases, 1)
-        seen = interleave(cases, repetitions)
-    for other, way, target in (("the flat ring in its worst order", "paceline", 1.6), ("Gloo", "gloo", None)):
-        yield row(
-            f"10 MB over two racks with a quarter of the bandwidth between them, {other} / hierarchical",
-            (seen[way], seen["racks"]),
-            target,
-            cases=(other, "hierarchical"),
-            how=how,
-            higher_is_better=True,
-        )
+        return interleave(cases, repetitions)

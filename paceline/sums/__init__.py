@@ -1,4 +1,4 @@
-"""The one gradient sum of `machines`, `--ddp` and the workers' all-reduce, with its buckets and its error feedback.
+"""The gradient sum of `machines`, and the compressed one of `--ddp` and the workers' all-reduce.
 
 Read the modules in this order:
 

@@ -24,12 +24,14 @@ class GroupAverage:
 
     Args:
         group: The members, of which there are at least two.
-        compression: The codec and its error feedback.
+        compression: The codec and its error feedback. Without it, the average is exact.
         gradients: The contiguous gradients, in their shapes.
         absent: The gradients that this member does not have, and has filled with zeros.
     """
 
-    def __init__(self, group: PeerGroup, compression: Compression, gradients: Tensors, absent: Container[int]) -> None:
+    def __init__(
+        self, group: PeerGroup, compression: Compression | None, gradients: Tensors, absent: Container[int]
+    ) -> None:
         self._gradients = gradients
         self._sum = PeerSum(_GroupPeers(group, list(gradients)), gradients, compression, absent)
         for bucket in self._sum.buckets(gradients):

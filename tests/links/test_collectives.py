@@ -18,14 +18,12 @@ from paceline.links.collectives import (
     Rounds,
     Tree,
     all_reduce,
-    broadcast,
-    by_location,
+    by_host,
     direct,
     halving,
     hierarchical,
     pick,
     ring,
-    ring_order,
     widths,
 )
 from paceline.links.collectives.algorithm_choice import MEMORY, NETWORK
@@ -158,13 +156,6 @@ def test_each_element_is_summed_once_at_one_place(ranks: int, elements: int, see
             assert sums[0].parts == others[0].parts, "in the same order, however it is carried out"
 
 
-@given(st.integers(1, 9), st.integers(0, 40), st.integers(0, 2**32), st.booleans())
-def test_a_broadcast_gives_one_rank_s_values_to_all(ranks: int, elements: int, seed: int, in_rounds: bool) -> None:
-    order = random.Random(seed).sample(range(ranks), ranks)
-    held = carry_out([broadcast(order, rank, 0, elements) for rank in range(ranks)], elements, seed, in_rounds)
-    assert {one.parts for row in held for one in row} <= {(order[0],)}
-
-
 @given(st.integers(1, 12), st.integers(0, 5), st.sampled_from(WAYS))
 def test_schedules_are_bandwidth_optimal(ranks: int, each: int, way: ReduceScatter) -> None:
     elements = ranks * each
@@ -201,26 +192,24 @@ def test_schedules_take_what_the_closed_forms_say(hosts: int, per_host: int) -> 
         schedules = [all_reduce(way(range(ranks), rank, 0, nbytes)) for rank in range(ranks)]
         assert in_step_s(schedules, ranks) == pytest.approx(formula(size, n, INNER.rate, INNER.latency))
         assert in_step_s(schedules, 1) == pytest.approx(formula(size, n, OUTER.rate, OUTER.latency))
-    tree = by_location({rank: (f"host {rank // per_host}",) for rank in range(ranks)})
+    tree = by_host(f"host {rank // per_host}" for rank in range(ranks))
     schedules = [all_reduce(hierarchical(tree, rank, 0, nbytes)) for rank in range(ranks)]
     links = INNER.rate, OUTER.rate, INNER.latency, OUTER.latency
     both = costs.hierarchical_all_reduce(size, Count(per_host), Count(hosts), *links)
     assert in_step_s(schedules, per_host) == pytest.approx(both)
     if hosts > 1:
         apart = [host * per_host + place for place in range(per_host) for host in range(hosts)]
-        for order, crossings in (ring_order(tree), 1), (apart, per_host):
+        for order, crossings in (range(ranks), 1), (apart, per_host):
             schedules = [all_reduce(ring(order, rank, 0, nbytes)) for rank in range(ranks)]
             flat = costs.ring_over_groups(size, n, OUTER.rate, Count(crossings), OUTER.latency)
             assert in_step_s(schedules, per_host) == pytest.approx(flat)
 
 
-@given(st.integers(1, 64), st.integers(1, 8), st.integers(0, 10**9), st.integers(0, 2**32))
-def test_the_chosen_algorithm_is_no_slower_than_a_ring(hosts: int, per_host: int, nbytes: int, seed: int) -> None:
-    """But for what goes on within hosts; and all ranks pick the same, in whatever order they know each other."""
-    places = {rank: (f"host {rank // per_host}",) for rank in range(hosts * per_host)}
-    shuffled = dict(random.Random(seed).sample(sorted(places.items()), len(places)))
-    assert by_location(places) == by_location(shuffled)
-    choice = pick(widths(by_location(places)), Bytes(nbytes), [NETWORK, MEMORY])
+@given(st.integers(1, 64), st.integers(1, 8), st.integers(0, 10**9))
+def test_the_chosen_algorithm_is_no_slower_than_a_ring(hosts: int, per_host: int, nbytes: int) -> None:
+    """But for what goes on within hosts."""
+    tree = by_host(f"host {rank // per_host}" for rank in range(hosts * per_host))
+    choice = pick(widths(tree), Bytes(nbytes), [NETWORK, MEMORY])
     within = pick([per_host], Bytes(nbytes), [MEMORY]).seconds
     flat = costs.ring_over_groups(Bytes(nbytes), Count(hosts * per_host), NETWORK.rate, latency=NETWORK.latency)
     assert choice.seconds <= within + flat * (1 + 1e-9) if hosts > 1 else choice.seconds == within
@@ -229,7 +218,7 @@ def test_the_chosen_algorithm_is_no_slower_than_a_ring(hosts: int, per_host: int
 @given(st.integers(1, 9), st.integers(0, 40), st.integers(0, 2**32))
 def test_the_chosen_algorithm_sums_correctly(ranks: int, elements: int, seed: int) -> None:
     chance = random.Random(seed)
-    tree = by_location({rank: (chance.choice("ab"), chance.choice("cd")) for rank in range(ranks)})
-    choice = pick(widths(tree), Bytes(chance.choice((1, 1e9)) * elements), [NETWORK, NETWORK, MEMORY])
+    tree = by_host(chance.choices("abcd", k=ranks))
+    choice = pick(widths(tree), Bytes(chance.choice((1, 1e9)) * elements), [NETWORK, MEMORY])
     held = carry_out([choice.rounds(tree, rank, 0, elements) for rank in range(ranks)], elements, seed, False)
     assert all(sorted(one.parts) == list(range(ranks)) for one in held[0])

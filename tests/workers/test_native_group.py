@@ -43,11 +43,11 @@ class World:
         self._generation = 0
         self._threads = ThreadPoolExecutor(len(hosts))
 
-    def groups(self, who: Sequence[int] | None = None, racks: str = "") -> list[NativeGroup]:
+    def groups(self, who: Sequence[int] | None = None) -> list[NativeGroup]:
         who = range(len(self.doors)) if who is None else who
         members = [self.members[index] for index in who]
         self._generation += 1
-        return [NativeGroup(self.doors[i], self._generation, rank, members, racks) for rank, i in enumerate(who)]
+        return [NativeGroup(self.doors[i], self._generation, rank, members) for rank, i in enumerate(who)]
 
     def run(self, groups: Sequence[NativeGroup], work: Callable[[NativeGroup], Any]) -> list[Any]:
         """What `work` returns for each member, all at the same time."""

@@ -1,4 +1,4 @@
-"""Hierarchical reduce-scatter: reduce locally first, so that only sums cross the links between hosts or racks."""
+"""Hierarchical reduce-scatter: reduce locally first, so that only sums cross the links between hosts."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from paceline.links.collectives.ring import ring
 from paceline.links.collectives.schedule import Rounds, in_parallel, split_points
 
 Tree = int | Sequence["Tree"]
-"""A rank or a nested list of ranks, such as racks of hosts of ranks."""
+"""A rank or a nested list of ranks, such as hosts of ranks."""
 
 
 class ReduceScatter(Protocol):

@@ -45,59 +45,33 @@ def star(
     """Create hosts around one switch and yield their namespace names. Host i has `address(i)`. The latency between two
     hosts is the larger of their delays, accurate to about a millisecond. An idle link lets the data of `burst_s` pass
     at once; longer bursts allow larger segments, which cost the switch less CPU. Raises OSError."""
-    with contextlib.ExitStack() as stack:
-        names = stack.enter_context(racks([hosts], bits_per_s, burst_s=burst_s))
-        if any(delays_s):
-            center = f"{names[0].rpartition('-')[0]}-switch0"
-            _run(f"ip -n {center} link del bridge")
-            with inside(center):
-                ports = latency_switch.ports([f"port{i}" for i in range(hosts)])
-            stack.enter_context(latency_switch.forwarding(ports, delays_s))
-        yield names
-
-
-@contextlib.contextmanager
-def racks(
-    sizes: Sequence[int], bits_per_s: float | Sequence[float], between_bits_per_s: float = 0.0, burst_s: float = BURST_S
-) -> Iterator[list[str]]:
-    """Create racks of hosts and yield the hosts' namespace names. Each rack has an uplink to the first one."""
     if reason := why_unavailable():
         raise OSError(reason)
     _remove_stale()
-    rates = [bits_per_s] * sum(sizes) if isinstance(bits_per_s, float | int) else bits_per_s
+    rates = [bits_per_s] * hosts if isinstance(bits_per_s, float | int) else bits_per_s
     prefix = f"{_prefix()}-{os.getpid()}-{next(_network_ids)}"
-    switches = [f"{prefix}-switch{i}" for i in range(len(sizes))]
-    names = [f"{prefix}-{i}" for i in range(sum(sizes))]
-    made = []
-    try:
-        for name in (*switches, *names):
+    switch = f"{prefix}-switch"
+    names = [f"{prefix}-{i}" for i in range(hosts)]
+    with contextlib.ExitStack() as stack:
+        for name in (switch, *names):
             _run(f"ip netns add {name}")
-            made.append(name)
-        for i, switch in enumerate(switches):
-            _run(f"ip -n {switch} link add bridge type bridge")
-            _run(f"ip -n {switch} link set bridge up")
-            if i:
-                _run(f"ip link add uplink netns {switch} type veth peer name down{i} netns {switches[0]}")
-                _plug(switch, "uplink", between_bits_per_s, burst_s)
-                _plug(switches[0], f"down{i}", between_bits_per_s, burst_s)
-        homes = [switch for switch, size in zip(switches, sizes, strict=True) for _ in range(size)]
-        for i, (name, switch) in enumerate(zip(names, homes, strict=True)):
+            stack.callback(_run, f"ip netns del {name}")
+        _run(f"ip -n {switch} link add bridge type bridge")
+        _run(f"ip -n {switch} link set bridge up")
+        for i, name in enumerate(names):
             _run(f"ip link add eth0 netns {name} type veth peer name port{i} netns {switch}")
             _run(f"ip -n {name} addr add {address(i)}/24 dev eth0")
             for device in ("lo", "eth0"):
                 _run(f"ip -n {name} link set {device} up")
+            _run(f"ip -n {switch} link set port{i} master bridge up")
             _shape(name, "eth0", rates[i], burst_s)
-            _plug(switch, f"port{i}", rates[i], burst_s)
+            _shape(switch, f"port{i}", rates[i], burst_s)
+        if any(delays_s):  # A bridge cannot delay packets, so a process of ours takes its place.
+            _run(f"ip -n {switch} link del bridge")
+            with inside(switch):
+                ports = latency_switch.ports([f"port{i}" for i in range(hosts)])
+            stack.enter_context(latency_switch.forwarding(ports, delays_s))
         yield names
-    finally:
-        for name in made:
-            _run(f"ip netns del {name}")
-
-
-def _plug(switch: str, port: str, bits_per_s: float, burst_s: float) -> None:
-    """Join a port to a switch's bridge."""
-    _run(f"ip -n {switch} link set {port} master bridge up")
-    _shape(switch, port, bits_per_s, burst_s)
 
 
 def _shape(name: str, device: str, bits_per_s: float, burst_s: float = BURST_S) -> None:

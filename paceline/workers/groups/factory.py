@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from paceline.client.connection import Client
 from paceline.costs.units import Bytes
 from paceline.links import transport
-from paceline.links.collectives import by_location, pick, widths
+from paceline.links.collectives import by_host, pick, widths
 from paceline.model.device_identity import device_id
 from paceline.protocol import messages as m
 from paceline.sums.group import Group
@@ -55,7 +55,7 @@ class NativeGroupFactory:
         return NativeGroup(self._endpoint, group.generation, index, group.members, links_all=self._links_all)
 
     def describe(self, group: m.Group, payload: Bytes) -> str:
-        tree = by_location({member.rank: (member.host,) for member in group.members})
+        tree = by_host(member.host for member in group.members)
         return pick(widths(tree), payload).why
 
     def close(self) -> None:

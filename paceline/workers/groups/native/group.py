@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from paceline.links.collectives import Tree, by_location, direct, halving, hierarchical, ring, widths
+from paceline.links.collectives import Tree, by_host, direct, halving, hierarchical, ring
 from paceline.links.transport import shared_memory
 from paceline.model.tensor_bytes import flat
 from paceline.workers.groups.native.payload_exchange import PayloadExchange
@@ -27,8 +27,7 @@ class NativeGroup:
     """The `PeerGroup` of one `generation` of members, in which this member has index `rank`.
 
     The constructor does not block. The first sum waits for the peers, and connecting to one may take `timeout_s`.
-    `racks` names each member's rack if links between racks are slower. `links_all` connects every pair of members,
-    which `begin_exchange` needs.
+    `links_all` connects every pair of members, which `begin_exchange` needs.
     """
 
     def __init__(
@@ -37,7 +36,6 @@ class NativeGroup:
         generation: int,
         rank: int,
         members: Sequence[Member],
-        racks: Sequence[str] = (),
         timeout_s: float = TIMEOUT_S,
         links_all: bool = False,
     ) -> None:
@@ -46,8 +44,7 @@ class NativeGroup:
         self.device = torch.device("cpu")
         hosts = [member.host or f"that of {index}" for index, member in enumerate(members)]
         is_one_host = shared_memory.is_available() and self.size > 1 and len(set(hosts)) == 1
-        places = zip(racks, hosts, strict=True) if racks else zip(hosts)
-        tree = by_location(dict(enumerate(places)))
+        tree = by_host(hosts)
         partners: Iterable[int] = range(self.size)
         if not links_all:
             partners = (partners if rank == 0 else [0]) if is_one_host else _partners(tree, rank)
@@ -104,7 +101,6 @@ class NativeGroup:
 
 def _partners(tree: Tree, rank: int) -> set[int]:
     """Return the peers that a rank needs under any choice of algorithms."""
-    between = len(widths(tree)) - 1
-    schedules = [hierarchical(tree, rank, 0, MANY, [way] * between + [direct]) for way in (ring, halving)]
+    schedules = [hierarchical(tree, rank, 0, MANY, [way, direct]) for way in (ring, halving)]
     moves = [move for rounds in schedules for done in rounds for move in (*done.sends, *done.adds)]
     return {move.peer for move in moves}
