@@ -139,30 +139,27 @@ def join_if_command(
         exit_when_closed()  # The ssh agent holds the other end of standard input. The program's copies then end too.
     where = words[0] if words and not is_over_ssh and invitation.is_run_location(words[0]) else ""
     own = words[1:] if where else words
-    first = "".join(own[:1])
-    is_train_function = ":" in first or (first.endswith(".py") and not os.path.isfile(first))
     has_runs_files = is_over_ssh or STARTED_IN in os.environ
-    if (is_train_function and not has_runs_files) or REPEATED & os.environ.keys():
+    if (_names_train_function(own) and not has_runs_files) or REPEATED & os.environ.keys():
         return False
+
     invited = invitation.find_for_this_host(where)
-    if not (table := find_leader(invited.address, invited.token, "").job).get("command"):
+    table = find_leader(invited.address, invited.token, "").job
+    if not table.get("command"):
         if not os.path.isfile(where):
             os.environ[invitation.VARIABLE] = str(invited)  # Finding it has removed it, or has prompted for it.
         return False
+
     job = jobs.job(**table)
+    _check_join_flags(job, rank, split, machine, mirror)
+    report_version_differences(invited)
     if job.ddp:
         from paceline.ddp.launcher import join_ddp  # Other runs start their program sooner without it.
 
-        if split or mirror or rank >= 0:
-            raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
-        report_version_differences(invited)
         join_ddp(job, invited, own, machine, host_number)
         return True
-    if split or (rank >= 0 and (job.machines > 1 or machine.devices or not rank)):
-        what = f"{', '.join(split) or f'rank = {rank}'} was given, but `paceline run` arranges its machines itself"
-        raise JobError(what, "leave it out")
+
     options = _join_options(job, machine) | {"rank": rank, "mirror": mirror and os.path.abspath(mirror)}
-    report_version_differences(invited)
     job = jobs.job(job, command=list(own or job.command))
     command.check_joined(job.command, typed=job.command, is_own=bool(own))
     logger.info("running `%s`", command.shown(job.command))
@@ -173,6 +170,24 @@ def join_if_command(
     else:
         join_check(assignment, supervise)
     return True
+
+
+def _names_train_function(words: Sequence[str]) -> bool:
+    """Return whether the words of `paceline join` begin with a target such as `train.py:fit`, and not a command."""
+    first = words[0] if words else ""
+    return ":" in first or (first.endswith(".py") and not os.path.isfile(first))
+
+
+def _check_join_flags(job: Job, rank: int, split: Mapping[str, Any], machine: MachineOptions, mirror: str) -> None:
+    """Raise JobError for a flag of `paceline join` that a run of a command cannot follow."""
+    has_rank = rank >= 0
+    if job.ddp and (split or mirror or has_rank):
+        raise JobError("--rank, --mirror or a split was given for a run with --ddp", "leave it out")
+    # Only a worker of one process can ask for a rank. Rank 0 is the copy on the first machine.
+    may_choose_rank = job.machines == 1 and not machine.devices and rank != 0
+    if split or (has_rank and not may_choose_rank):
+        given = ", ".join(split) or f"rank = {rank}"
+        raise JobError(f"{given} was given, but `paceline run` arranges its machines itself", "leave it out")
 
 
 def _supervise(assignment: Assignment, count: int) -> None:

@@ -125,40 +125,52 @@ def print_join_command(launcher: BaseLauncher) -> None:
 def join_instructions(launcher: BaseLauncher, shows_invitation: bool) -> str:
     """Return what the run waits for, and the command with which a machine joins it."""
     job = launcher.job
-    is_elastic = job.max_workers > job.workers
-    count = f"{job.workers} to {job.max_workers} workers" if is_elastic else plural(job.workers, "worker")
-    if job.machines > 1:
-        count = f"{job.machines} machines" if job.is_pooled else f"{count} of {job.machines} machines each"
-    if job.has_elastic_machines:
-        count = f"{job.fewest_machines} to {count}"
-    if job.ddp:
-        count = plural(job.workers, "rank")
+    members = _members(job)
+    hosts = ", ".join(job.hosts)
     if starts_all_machines(job):
-        if job.hosts:
-            return f"{launcher.folder} trains here, and over ssh on {', '.join(job.hosts)}."
-        return f"{launcher.folder} runs {count} on this host."
+        if hosts:
+            return f"{launcher.folder} trains here, and over ssh on {hosts}."
+        return f"{launcher.folder} runs {members} on this host."
+    how = _how_to_join(launcher, shows_invitation)
+    if job.command:
+        here = "including this machine's" if job.ddp else "including this one"
+        if hosts:
+            return f"{launcher.folder} trains on {members}, {here}, and {hosts} over ssh. On each further machine {how}"
+        return f"{launcher.folder} trains on {members}, {here}. On each other machine {how}"
+    if not (launcher.script.path or launcher.script.module):
+        how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
+    return f"{launcher.folder} waits for {members}. On each machine {how}"
+
+
+def _members(job: Job) -> str:
+    """Return what a job trains on, such as "1 to 4 machines"."""
+    if job.ddp:
+        return plural(job.workers, "rank")
+    if job.is_pooled:
+        machines = f"{job.machines} machines"
+        return f"{job.fewest_machines} to {machines}" if job.has_elastic_machines else machines
+    is_elastic = job.max_workers > job.workers
+    workers = f"{job.workers} to {job.max_workers} workers" if is_elastic else plural(job.workers, "worker")
+    return f"{workers} of {job.machines} machines each" if job.machines > 1 else workers
+
+
+def _how_to_join(launcher: BaseLauncher, shows_invitation: bool) -> str:
+    job = launcher.job
     script = launcher.script
-    file = os.path.relpath(script.file) if script.path else script.module or "script.py"
-    command = "paceline join" if job.command else f"paceline join {file}:{script.name or 'train'}"
-    place = "a copy of this folder" if job.command else "the script's folder"
     if job.offer_project and (job.script or job.command):
         command = "paceline join --fetch"
         place = "any folder"
-    if shows_invitation:
-        invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
-        how = f"run this in {place}:\n\n    {VARIABLE}={invited} {command}\n"
+    elif job.command:
+        command = "paceline join"
+        place = "a copy of this folder"
     else:
-        how = f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
-    if job.command:
-        here = "including this machine's" if job.ddp else "including this one"
-        if job.hosts:
-            here += f", and {', '.join(job.hosts)} over ssh"
-        return (
-            f"{launcher.folder} trains on {count}, {here}. On each {'further' if job.hosts else 'other'} machine {how}"
-        )
-    if not (script.path or script.module):
-        how += "\nIf the script calls paceline.join() itself, start it with `python script.py` instead."
-    return f"{launcher.folder} waits for {count}. On each machine {how}"
+        file = os.path.relpath(script.file) if script.path else script.module or "script.py"
+        command = f"paceline join {file}:{script.name or 'train'}"
+        place = "the script's folder"
+    if not shows_invitation:
+        return f"run `{command}`, with {VARIABLE} set to the output of `paceline invite {launcher.folder}` here"
+    invited = shlex.quote(launcher.invitation) if "[" in launcher.invitation else launcher.invitation
+    return f"run this in {place}:\n\n    {VARIABLE}={invited} {command}\n"
 
 
 def with_default_saving(job: Job) -> Job:

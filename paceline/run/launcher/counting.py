@@ -24,19 +24,28 @@ def with_hosts(job: Job, named: Set[str], devices: int, is_stored: bool) -> Job:
         raise JobError(f"{unused[0]} = {getattr(job, unused[0])!r} without hosts", "add --hosts, or leave it out")
     if not job.hosts and not (is_stored and "hosts" in named):
         return job
-    if job.listen == LISTEN and is_stored and "hosts" in named and "listen" not in named:  # `_recounted` has set it.
-        job = jobs.job(job, listen="")
-    if "hosts" in named and "offer_project" not in named and (job.hosts or not job.listen):
-        job = jobs.job(job, offer_project=bool(job.hosts))
-    count = devices + len(job.hosts)
+    if "hosts" in named:
+        job = _with_new_hosts(job, named, is_stored)
     if job.ddp:  # Its ranks also depend on the command's launcher.
         return job
+
+    count = devices + len(job.hosts)
     if named & {"machines", "workers", "most_workers"}:
+        # The user's number holds. But without `listen`, a range cannot grow beyond the hosts.
         is_too_wide = job.has_elastic_machines and job.fewest_machines <= count < job.machines
         return _recounted(job, count) if is_too_wide and job.hosts and not job.listen else job
     if is_stored:
         return job if job.listen else _recounted(job, count)
     return jobs.job(job, machines=count, fewest_machines=1 if _may_lose_machines(job) else 0, workers=1)
+
+
+def _with_new_hosts(job: Job, named: Set[str], is_stored: bool) -> Job:
+    """Offer the project if there are hosts, and undo what a resumed run's earlier hosts have implied."""
+    if is_stored and job.listen == LISTEN and "listen" not in named:  # `_recounted` has set it.
+        job = jobs.job(job, listen="")
+    if "offer_project" not in named and (job.hosts or not job.listen):
+        job = jobs.job(job, offer_project=bool(job.hosts))
+    return job
 
 
 def _may_lose_machines(job: Job) -> bool:

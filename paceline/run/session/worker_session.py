@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from paceline.client.connection import Client
 from paceline.client.interrupts import Interrupts, runs_script
 from paceline.client.reconnection import Reconnector
 from paceline.client.run_files import RunFolder
@@ -115,25 +116,7 @@ class Session:
             mesh.first_failure.memory.restarts = spec.memory_restarts
             mesh.circumstances.precautions = frozenset(spec.precautions)
             mesh.circumstances.may_restart = spec.may_return
-        self._client = parts.client(
-            rank,
-            spec.incarnation * INCARNATIONS_PER_PROCESS,
-            spec.addresses,
-            spec.token,
-            job.lease_s,
-            self._logs,
-            interrupts,
-            job.lanes,
-            job.pace("worker", rank),
-            link,
-        )
-        self._client.session = spec.session
-        self._client.restarts_with_run = is_guest and job.restarts_servers
-        self._client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
-        if is_guest and job.reconnect_s and job.when_lost != "stop" and not job.backend.uses_tunnel:
-            self._client.reconnector = Reconnector(job, interrupts)
-        if spec.host:
-            self._client.interface = TrafficCounter()
+        self._client = self._make_client(spec, link)
         folder.attach(self._client)
         self._exchange = parts.exchange(job, self._client, self._meter)
         checkpoint = checkpoint_folder.load(Path(spec.checkpoint)) if spec.checkpoint else None
@@ -155,6 +138,30 @@ class Session:
         interrupts.request_checkpoint = self._client.request_checkpoint
         interrupts.on_first = self._client.report_interrupt
         interrupts.on_suspend = self._client.suspend
+
+    def _make_client(self, spec: ProcessSpec, link: socket.socket | None) -> Client:
+        """Return this process's connection to the run, which `begin` starts."""
+        job = self._job
+        client = self._parts.client(
+            spec.index,
+            spec.incarnation * INCARNATIONS_PER_PROCESS,
+            spec.addresses,
+            spec.token,
+            job.lease_s,
+            self._logs,
+            self.interrupts,
+            job.lanes,
+            job.pace("worker", spec.index),
+            link,
+        )
+        client.session = spec.session
+        client.restarts_with_run = self.is_guest and job.restarts_servers
+        client.accepts_other_hosts = job.place(0)[0] in transport.WILDCARD_HOSTS
+        if self.is_guest and job.reconnect_s and job.when_lost != "stop" and not job.backend.uses_tunnel:
+            client.reconnector = Reconnector(job, self.interrupts)
+        if spec.host:
+            client.interface = TrafficCounter()
+        return client
 
     def begin(self, in_script: bool = False) -> None:
         """Connect, assign the device, and seed all workers alike. With `in_script`, an earlier manual seed is kept."""
@@ -203,37 +210,46 @@ class Session:
     def fail(self, error: BaseException) -> PacelineError:
         """Report the script's exception to the run, and return it as a PacelineError."""
         self._parts.offer_to_leave(error, self._job)
-        text = ""
+        is_foreign = not isinstance(error, PacelineError)
+        trace = "".join(traceback.format_exception(error)) if is_foreign else ""
+        own = self._explain(error)
+        cause = self._parts.fail_ranks(own)  # Another rank's error may have led to this one.
+        if cause is None and not self._client.aborted:
+            self._log.write_error(own, trace)
+            self._report_failure(own)
+        self._rescue_weights(cause or own)
+        return cause or own
+
+    def _explain(self, error: BaseException) -> PacelineError:
+        """Return an exception as a PacelineError, with the fixes that this session's state suggests."""
         device_fix = "" if self._mesh is None else misplaced_tensor_fix(error, self._mesh.device)
         if isinstance(error, PacelineError):
-            mine = error
-            mine.fix = device_fix or mine.fix
+            explained = error
+            explained.fix = device_fix or explained.fix
         else:
-            text = "".join(traceback.format_exception(error))
-            where = f"the traceback is in {self._output}"
-            where = f"{REPLAY_FIX}; {where}" if self._state.is_replaying else where
-            where = f"{device_fix}; {where}" if device_fix else where
-            if isinstance(error, FileNotFoundError) and self._job.is_pooled and self.worker.process_rank:
-                where = f"{MISSING_FILE_FIX}; {where}"
-            mine = TrainError(f"{self._name}: {type(error).__name__}: {error}", where)
-            mine.__cause__ = error
-        mine = self._parts.explain_memory(error, self._job, self.worker.version + 1) or mine
+            lacks_file = isinstance(error, FileNotFoundError) and self._job.is_pooled and self.worker.process_rank
+            fixes = [
+                MISSING_FILE_FIX if lacks_file else "",
+                device_fix,
+                REPLAY_FIX if self._state.is_replaying else "",
+                f"the traceback is in {self._output}",
+            ]
+            explained = TrainError(f"{self._name}: {type(error).__name__}: {error}", "; ".join(filter(None, fixes)))
+            explained.__cause__ = error
+        explained = self._parts.explain_memory(error, self._job, self.worker.version + 1) or explained
         if self._is_restart and self._state.replay.is_cause_of(error):
-            mine = CheckpointUnusable(f"the checkpoint cannot be resumed: {mine.what}", mine.fix)
-        if (cause := self._parts.fail_ranks(mine)) is None and not self._client.aborted:
-            self._log.write_error(mine, text)
-            self._report_failure(mine)
-        if (
-            self._is_guest_rank
-            and self.lifecycle.is_prepared
-            and self.worker.version
-            and has_lost_server(cause or mine)
-        ):
-            stem = f"{self._run_name}.worker-{self.worker.rank}"
-            stem += "" if self._mesh is None else f".rank-{self._mesh.rank}"
-            save = functools.partial(self._parts.save_own_weights, self.worker)
-            rescue_weights(save, stem, self.worker.version, cause or mine)
-        return cause or mine
+            return CheckpointUnusable(f"the checkpoint cannot be resumed: {explained.what}", explained.fix)
+        return explained
+
+    def _rescue_weights(self, error: PacelineError) -> None:
+        """Save a joined rank's trained weights on its own host, if the run's server is lost."""
+        if not (self._is_guest_rank and self.lifecycle.is_prepared and self.worker.version and has_lost_server(error)):
+            return
+        stem = f"{self._run_name}.worker-{self.worker.rank}"
+        if self._mesh is not None:
+            stem += f".rank-{self._mesh.rank}"
+        save = functools.partial(self._parts.save_own_weights, self.worker)
+        rescue_weights(save, stem, self.worker.version, error)
 
     def close(self) -> None:
         self.lifecycle.detach_session()

@@ -226,28 +226,50 @@ def sum_by_rank(amounts: Sequence[Sequence[float]], cuts: Sequence[int], initial
 def _place_outer_layers(
     model: nn.Module, in_blocks: set[nn.Module], parallel: Parallel, is_medium: bool = False
 ) -> dict[nn.Module, int]:
-    """Put embeddings on the first rank and heads on the last. A tied head joins its embedding."""
+    """Return the rank of each layer outside the blocks that is too costly to replicate.
+
+    Embeddings, and the layers before the first block, go to the first rank. The others go to the last one.
+
+    Args:
+        is_medium: Whether to apply the lower limit between machines, which covers convolutions too.
+    """
+    excluded = in_blocks | _replicated_modules(model, in_blocks, parallel.replicate)
+    outer = [module for module in model.modules() if module not in excluded]
+    embeddings = [each for each in outer if isinstance(each, nn.Embedding)]
+    linears = [each for each in outer if type(each) is nn.Linear]
+    layers: list[Any] = [*embeddings, *linears]
+    if is_medium:
+        layers += [each for each in outer if type(each) in (nn.Conv1d, nn.Conv2d)]
+
+    # An embedding and a head of one vocabulary are placed whatever their size.
+    vocabularies = {each.num_embeddings for each in embeddings} & {each.out_features for each in linears}
+    min_elements = MEDIUM_LAYER_ELEMENTS if is_medium else LARGE_LAYER_ELEMENTS
+    on_first_rank = {*embeddings, *_stem(model, in_blocks)}
+    weight_ranks: dict[Tensor, int] = {}
+    ranks: dict[nn.Module, int] = {}
+    for layer in layers:
+        if len(layer.weight) in vocabularies or layer.weight.numel() >= min_elements:
+            rank = 0 if layer in on_first_rank else parallel.pipeline - 1
+            ranks[layer] = weight_ranks.setdefault(layer.weight, rank)  # A tied head joins its embedding.
+    return ranks
+
+
+def _replicated_modules(model: nn.Module, in_blocks: set[nn.Module], names: Sequence[str]) -> set[nn.Module]:
+    """Return the modules that `parallel.replicate` names, with their children. Raises ModelError."""
     modules = dict(model.named_modules(remove_duplicate=False))
     outer = [name for name, module in modules.items() if name and module not in in_blocks]
-    for name in parallel.replicate:
+    for name in names:
         if name not in outer:
             what = f"parallel.replicate names {name!r}, which is not a module outside the blocks"
             raise ModelError(what, nearest(name, outer))
-    excluded = in_blocks | {module for name in parallel.replicate for module in modules[name].modules()}
+    return {module for name in names for module in modules[name].modules()}
+
+
+def _stem(model: nn.Module, in_blocks: set[nn.Module]) -> list[nn.Module]:
+    """Return the modules that the model registers before its first block."""
     ordered = list(model.modules())
-    embeddings = [each for each in ordered if isinstance(each, nn.Embedding) and each not in excluded]
-    linears = [each for each in ordered if type(each) is nn.Linear and each not in excluded]
-    vocabularies = {each.num_embeddings for each in embeddings} & {each.out_features for each in linears}
-    stem = ordered[: next((index for index, each in enumerate(ordered) if each in in_blocks), 0)]
-    convolutions = [each for each in ordered if type(each) in (nn.Conv1d, nn.Conv2d) and each not in excluded]
-    layers: list[Any] = [*embeddings, *linears, *(convolutions if is_medium else ())]
-    min_elements = MEDIUM_LAYER_ELEMENTS if is_medium else LARGE_LAYER_ELEMENTS
-    weight_ranks: dict[Tensor, int] = {}
-    return {
-        layer: weight_ranks.setdefault(layer.weight, 0 if layer in (*embeddings, *stem) else parallel.pipeline - 1)
-        for layer in layers
-        if len(layer.weight) in vocabularies or layer.weight.numel() >= min_elements
-    }
+    first_block = next((index for index, module in enumerate(ordered) if module in in_blocks), 0)
+    return ordered[:first_block]
 
 
 def _has_tied_ends(blocks: Sequence[nn.Module]) -> bool:

@@ -88,35 +88,43 @@ class Pipelined(WayKind[Pipeline]):
                     break  # Only memory is a reason for more.
 
     def _cuts(self, profile: Profile, way: Way, blocks: list[list[Layer]]) -> tuple[int, ...]:
-        def cost(layers: Sequence[Layer]) -> float:
-            return sum(layer.forward + timing.backward_share(layer, way.recomputes) for layer in layers)
+        """Return the fastest cuts whose stages fit into their machines, or else those that come nearest.
 
+        `best_cuts` takes a stage's memory to be a fixed amount plus that of each block. That is only nearly true, so
+        the fixed amounts are corrected by what the chosen cuts really need, and the choice is repeated.
+        """
         machines = profile.machines_of(way)
-        last = len(way.ranks) - 1
-        ends = [
-            [each for each in profile.layers if each.place == {0: FIRST, last: LAST}.get(i)] for i in range(last + 1)
+        stages = range(len(machines))
+        ends = _end_layers(profile, len(machines))
+        loss_stage = 0 if profile.layers[-1].place == FIRST else stages[-1]
+
+        block_costs = [_cost(block, way) for block in blocks]
+        end_costs = [_cost(layers, way) for layers in ends]
+        if profile.is_loss or profile.passes_per_sum > 1:
+            end_costs[loss_stage] += _cost([profile.outer], way)
+        slowdowns = [machine.pass_s(profile.rows / way.micro_batches) for machine in machines]
+        fixed_s = [end_costs[stage] * slowdowns[stage] for stage in stages]
+
+        block_bytes = [[layer_bytes(profile, way, stage, block) for block in blocks] for stage in stages]
+        fixed_bytes = [
+            stage_bytes(profile, way, stage, ends[stage] + blocks[0], stage == loss_stage) - block_bytes[stage][0]
+            for stage in stages
         ]
-        with_loss = 0 if profile.layers[-1].place == FIRST else last
-        slowdowns = [each.pass_s(profile.rows / way.micro_batches) for each in machines]
-        loss = cost([profile.outer]) if profile.is_loss or profile.passes_per_sum > 1 else 0.0
-        fixed = [(cost(ends[i]) + loss * (i == with_loss)) * slowdown for i, slowdown in enumerate(slowdowns)]
-        sizes = [[layer_bytes(profile, way, index, block) for block in blocks] for index in range(last + 1)]
-        used = [
-            stage_bytes(profile, way, i, ends[i] + blocks[0], i == with_loss) - sizes[i][0] for i in range(last + 1)
-        ]
+        memory_bytes = [machine.memory_bytes for machine in machines]
+
         loads: dict[tuple[int, ...], float] = {}
         for _ in range(1 + CUT_CORRECTIONS):
-            rooms = [
-                Room(sizes, [margin * each.memory_bytes - own for each, own in zip(machines, used, strict=True)])
-                for margin in MARGINS
-            ]
-            if (cuts := best_cuts(list(map(cost, blocks)), last + 1, fixed, slowdowns, rooms)) in loads:
+            rooms = _rooms(block_bytes, fixed_bytes, memory_bytes)
+            cuts = best_cuts(block_costs, len(machines), fixed_s, slowdowns, rooms)
+            if cuts in loads:  # The correction has changed nothing.
                 break
             needs = self.needs(profile, replace(way, cuts=cuts))
             loads[cuts] = self.load(profile, way, needs)
-            if loads[cuts] <= MARGINS[0] or sum(needs) > sum(each.memory_bytes for each in machines):
+            is_hopeless = sum(needs) > sum(memory_bytes)
+            if loads[cuts] <= MARGINS[0] or is_hopeless:
                 break
-            used = [-each for each in sum_by_rank(sizes, cuts, [-need for need in needs])]
+            of_blocks = sum_by_rank(block_bytes, cuts, [0.0] * len(machines))
+            fixed_bytes = [needs[stage] - of_blocks[stage] for stage in stages]
         return min(loads, key=loads.__getitem__)
 
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
@@ -243,6 +251,26 @@ def _check_blocks(shared: SharedModel, work: Workload) -> None:
         found = find_coupling(shared.model, work, mesh.device, blocks) if is_own else ""
     if found := mesh.broadcast(found, name="a coupling of rows"):
         raise ModelError(found)
+
+
+def _cost(layers: Sequence[Layer], way: Way) -> float:
+    """Return the share of a whole pass that these layers take, forward and backward."""
+    return sum(layer.forward + timing.backward_share(layer, way.recomputes) for layer in layers)
+
+
+def _end_layers(profile: Profile, stages: int) -> list[list[Layer]]:
+    """Return each stage's layers outside the blocks. Only the first and the last stage have any."""
+    first = [layer for layer in profile.layers if layer.place == FIRST]
+    last = [layer for layer in profile.layers if layer.place == LAST]
+    return [first, *([] for _ in range(stages - 2)), last]
+
+
+def _rooms(
+    block_bytes: Sequence[Sequence[float]], fixed_bytes: Sequence[float], memory_bytes: Sequence[float]
+) -> list[Room]:
+    """Return the memory that each stage has left for its blocks, under each of the `MARGINS`."""
+    stages = list(zip(memory_bytes, fixed_bytes, strict=True))
+    return [Room(block_bytes, [margin * memory - fixed for memory, fixed in stages]) for margin in MARGINS]
 
 
 def _is_faster(profile: Profile, rank: int) -> bool:
