@@ -16,6 +16,7 @@ from paceline.policies import REGISTRY, Policy, find, settings
 from paceline.utils.user_input import canonical
 
 SYNONYMS = {
+    "when": {"sync": "bsp", "synchronous": "bsp", "async": "asp", "asynchronous": "asp", "stale-synchronous": "ssp"},
     "codec": {
         "fp16": "half", "float16": "half", "bf16": "half:bf16", "bfloat16": "half:bf16", "off": "none",
         "16bit": "int16", "8bit": "int8", "4bit": "int4", "2bit": "int2", "1bit": "sign",
@@ -133,7 +134,7 @@ def policy(value: Any) -> Policy:
         kind = str(given.pop("kind"))
     else:
         raise JobError(f"when = {value!r}", f'give "ssp:3", or a table whose kind is one of {", ".join(REGISTRY)}')
-    cls = find(canonical(kind, REGISTRY))
+    cls = find(canonical(kind, REGISTRY, SYNONYMS["when"]))
     types = field_types(cls)  # type: ignore[arg-type]
     defaults = settings(cls)
     shown = [key if default is dataclasses.MISSING else f"{key}={default}" for key, default in defaults.items()]

@@ -21,7 +21,7 @@ SAME = [
     ("lease_s", "2 min", 120), ("piece_bytes", "4MB", 4_000_000), ("link_bits_per_s", "20mbit", 2e7),
     ("workers", "2-8", "2:8"), ("servers", "Co-located", "colocated"), ("tls", "true", "on"), ("every", "AUTO", "auto"),
     ("save_every", "500 steps", 500), ("patch_torch", "off", False), ("network", "10mbit, 20ms", "10mbit 20ms"),
-    ("on_failure", "Restart", "restart"),
+    ("on_failure", "Restart", "restart"), ("when", "Sync", "bsp"), ("when", "async:inverse", "asp:inverse"),
 ]  # fmt: skip
 
 
@@ -36,7 +36,6 @@ def test_spellings_mean_the_same_as_keyword_and_flag(key, typed, clean):
     [
         ({"via": "ddp"}, "did you mean 'allreduce'.* --ddp"),
         ({"via": "server"}, "did you mean 'servers'"),
-        ({"when": "async"}, "did you mean 'asp'"),
         ({"servers": "collocated"}, "colocated"),
         ({"tp_plan": {}}, "did you mean 'tensor_plan'"),
     ],
