@@ -138,7 +138,8 @@ def _value(kind: Any, value: Any, where: str) -> Any:
     if dataclasses.is_dataclass(kind):
         return _build(kind, value, f"{where}.")  # type: ignore[arg-type]
     if get_origin(kind) is dict:
-        value = _respell(value, where, DTYPES.values(), DTYPES)
+        dtypes = DTYPES if where.endswith("_flops") else {}  # The keys of a `spread` name figures, and stay.
+        value = _respell(value, where, dtypes.values(), dtypes)
         return {key: _value(get_args(kind)[1], item, f"{where}.{key}") for key, item in value.items()}
     if get_origin(kind) is Literal:
         return units.choice(where, value, get_args(kind))

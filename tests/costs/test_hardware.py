@@ -31,6 +31,7 @@ PROFILE = Profile(
 )
 
 names = st.text(st.characters(codec="utf-8", exclude_categories=("Cs",)), max_size=20)
+dtypes = st.sampled_from(["float32", "bfloat16", "float16", "a future dtype"])
 figures = st.floats(1e-12, 1e18)
 
 
@@ -51,10 +52,16 @@ def devices(draw: st.DrawFn) -> Device:
         draw(st.integers(0, 1024)),
         draw(st.integers(0, 10**15)),
         draw(figures),
-        draw(st.dictionaries(names, figures, max_size=3)),
+        draw(st.dictionaries(dtypes, figures, max_size=3)),
         draw(st.none() | st.floats(0, 1e6)),
         draw(st.dictionaries(names, st.tuples(st.just(0.5), figures.map(lambda x: x + 1)), max_size=3)),
     )
+
+
+def test_only_dtypes_are_respelled():
+    device = Device("card", "gpu", 0, 1, 1.0, {"BF16": 1.0}, spread={"BF16": (0.5, 2.0)})
+    (read,) = from_table(to_table(Profile("a host", PROFILE.measured_on, PROFILE.host, (device,), ()))).devices
+    assert (read.matmul_flops, read.spread) == ({"bfloat16": 1.0}, device.spread)
 
 
 @given(
