@@ -47,7 +47,8 @@ class MachinesModel(SplitModel):
         return runner if isinstance(runner, Pipeline) else None
 
     def _plan_memory(self, dtypes: Mapping[str, torch.dtype], job: Job) -> MemoryPlan:
-        memory = MemoryPlan(self.model, self.optimizers, dtypes, self.mesh, has_feedback=job.sum_codec != "none")
+        has_feedback = job.sum_codec not in ("none", "auto")  # "auto" compresses only if there is room.
+        memory = MemoryPlan(self.model, self.optimizers, dtypes, self.mesh, has_feedback)
         # Only the machines of a run's only worker can leave the work to the first one.
         self.mesh.circumstances.fits_alone = job.is_pooled and memory.fits_whole(MARGINS[-1], ranks=[0])
         return memory

@@ -33,12 +33,14 @@ class SumTimes(NamedTuple):
         link_s_per_byte: The time for which the slowest link to this member was busy, for each byte that the members
             send as terms. It is 0 if nothing has arrived.
         sums: The number of gradient sums in the step.
+        sending_s: The part of `overlap_s` that the member has spent on encoding and sending, or 0 if that is unknown.
     """
 
     compute_s: float
     overlap_s: float
     link_s_per_byte: float
     sums: float = 1.0
+    sending_s: float = 0.0
 
 
 class AutoCodec:
@@ -63,6 +65,9 @@ class AutoCodec:
         self.bucket_bytes: Sequence[int] = ()
         self.steps = 0
         self._recent = deque[Sequence[SumTimes]](maxlen=WINDOW_STEPS)
+        self._exact_sending_s = 0.0
+        self._coding_s = 0.0
+        """What compression has been seen to add to a step's sending. It counts if it exceeds the estimate."""
 
     def propose(self, by_member: Sequence[SumTimes]) -> str:
         """Record a step, and return the codec that suits the steps so far. `switch` makes it take effect."""
@@ -75,6 +80,11 @@ class AutoCodec:
             if len(self._recent) < WINDOW_STEPS:
                 return self.codec
             by_member = [SumTimes(*map(median, zip(*own, strict=True))) for own in zip(*self._recent, strict=True)]
+        sending_s = max(each.sending_s for each in by_member)
+        if self.codec == "none":
+            self._exact_sending_s = sending_s
+        elif self.steps > EARLY_STEPS:  # A codec's first step allocates memory, so only a median counts.
+            self._coding_s = sending_s - self._exact_sending_s
         self.step_s_by_codec = self.predict(by_member)
         best = most_bits(self.step_s_by_codec)
         if BITS[best] <= BITS[self.codec]:
@@ -99,11 +109,14 @@ class AutoCodec:
             slices_s = terms_s if len(by_member) > 2 else 0.0
             late_s = 0.0 if codec == "none" and self._overlaps_exact_sums else slices_s
             early_s = terms_s + slices_s - late_s
-            step_s = late_s + max(each.compute_s + self._exposed_s(early_s, each.overlap_s) for each in by_member)
-            if nbytes < exact_bytes:
-                step_s += sums * exact_bytes * CODING_S_PER_BYTE
-            found[codec] = step_s
+            coding_s = max(self._coding_s, sums * exact_bytes * CODING_S_PER_BYTE) if nbytes < exact_bytes else 0.0
+            found[codec] = late_s + max(self._member_s(each, early_s, coding_s) for each in by_member)
         return found
+
+    def _member_s(self, times: SumTimes, early_s: float, coding_s: float) -> float:
+        """Return a member's step under another codec, in which the current one's sending no longer hides the link."""
+        overlap_s = max(0.0, times.overlap_s - times.sending_s) + min(coding_s, times.sending_s)
+        return times.compute_s - times.sending_s + coding_s + self._exposed_s(early_s, overlap_s)
 
     def _exposed_s(self, early_s: float, overlap_s: float) -> float:
         """Return how long the traffic that begins during the backward pass outlasts it. It takes `early_s` in all."""
@@ -138,11 +151,11 @@ def gain_clause(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
     return f"for steps of about {step_s} instead of {exact_s} uncompressed"
 
 
-def switch_line(codec: str, step_s_by_codec: Mapping[str, float]) -> str:
-    """Announce that `auto` has changed to this codec."""
+def switch_line(codec: str) -> str:
+    """Announce that `auto` has changed to this codec. The predicted step is too rough to print."""
     if codec == "none":
-        return "codec: the gradient sum is exact now, because the link hides it"
-    return f"codec: the gradient sum now takes {describe(codec)}, {gain_clause(codec, step_s_by_codec)}"
+        return "codec: the gradient sum is exact now, because compression saves no time"
+    return f"codec: the gradient sum now takes {describe(codec)}"
 
 
 def hint_line(codec: str, step_s: float, exact_s: float, flags: str = "--codec auto") -> str:

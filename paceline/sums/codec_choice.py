@@ -88,7 +88,7 @@ class CodecChoice:
         elif codec != self.rule.codec:
             self.rule.switch(codec)
             if self._group.rank == 0:
-                self._announce(switch_line(codec, self.rule.step_s_by_codec))
+                self._announce(switch_line(codec))
 
     def _s_per_byte(self, rows: Sequence[StepTimes]) -> float:
         if self._probe is None:

@@ -54,7 +54,13 @@ def predict(profile: Profile, way: Way) -> Prediction:
     codec = most_bits(step_s)
     busy_s = [sums * each for each in times[codec][1]]
     memory = kind.needs(profile, way)
-    return Prediction(way, step_s[codec], busy_s, memory, kind.load(profile, way, memory), codec)
+    found = Prediction(way, step_s[codec], busy_s, memory, kind.load(profile, way, memory), codec)
+    if profile.sum_codec == "auto" and found.load > MARGINS[0]:
+        # The memory of the error feedback must not rule out a way that fits with exact sums.
+        exact = predict(replace(profile, sum_codec="none", feedback_bytes=0.0), way)
+        if preference(exact)[0] < preference(found)[0]:
+            return replace(exact, may_compress=False)
+    return found
 
 
 def _profiles_by_codec(profile: Profile, way: Way) -> dict[str, Profile]:

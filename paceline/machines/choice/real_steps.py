@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from paceline.costs.codecs import AUTO_CODECS
 from paceline.machines.choice import prediction
 from paceline.machines.choice.measurement import NOISE
 from paceline.machines.choice.ways import WHOLE_PASSES, Profile, Way
@@ -28,8 +27,8 @@ class PassTime(NamedTuple):
 
 def can_start(outline: Profile) -> bool:
     """Return whether the first steps are cheap while every machine holds the whole model."""
-    codec = AUTO_CODECS[-1] if outline.sum_codec == "auto" else outline.sum_codec
-    sent_bytes = outline.total("trained_bytes") * outline.sum_shares.get(codec, 1.0)
+    # "auto" has no share, because its first sums would be exact. It thus starts as a run without a codec does.
+    sent_bytes = outline.total("trained_bytes") * outline.sum_shares.get(outline.sum_codec, 1.0)
     sum_s = 8 * sent_bytes / min(each.bits_per_s for each in outline.machines)
     return sum_s <= MAX_SUM_S and not outline.has_other_models
 

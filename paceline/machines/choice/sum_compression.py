@@ -14,7 +14,7 @@ from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
-from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, describe, hint_line, switch_line
+from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +56,9 @@ class SumCompression:
         self._meter = total.peers.meter
         self._auto = AutoCodec({})
         self._trained: list[int] = []
+        self._may_compress = True
+        self._total = total
+        self._sending_s = 0.0
         self._next_probe = 0
         """The first step after which the links may be probed again."""
         total.may_compress = self._is_replicated  # The few sums of a pipeline stay exact.
@@ -94,11 +97,15 @@ class SumCompression:
 
     def take_times(self) -> SumTimes | None:
         """Return this machine's times since the previous call, if they are wanted."""
-        return self._meter.take() if self._meter.is_on and self._mesh.size > 1 else None
+        if not self._meter.is_on or self._mesh.size == 1:
+            return None
+        before_s = self._sending_s
+        self._sending_s = self._total.busy_s
+        return self._meter.take()._replace(sending_s=self._sending_s - before_s)
 
     def after_step(self, by_rank: Sequence[SumTimes]) -> None:
         """Take every machine's `take_times`, and choose the next step's codec. This is collective."""
-        if not (self._is_replicated() and any(each.link_s_per_byte for each in by_rank)):
+        if not (self._may_compress and self._is_replicated() and any(each.link_s_per_byte for each in by_rank)):
             return
         auto = self._auto
         self._measure_sizes()
@@ -106,18 +113,24 @@ class SumCompression:
         if not self._is_automatic:
             self._give_hint(codec, by_rank)
         elif codec != auto.codec and (auto.codec != "none" or self._is_link_slow(by_rank)):
-            self._use(codec)
+            self._switch(codec)
             self.on_change()
-            if self._mesh.is_leader:
-                logger.info(switch_line(codec, auto.step_s_by_codec))
 
     def start_as_predicted(self, chosen: Prediction) -> None:
         """Skip the exact first sum if the machines have measured already that it would take many steps' time."""
-        if self._is_automatic and not self._auto.steps and chosen.step_s and BITS[chosen.codec] <= SURE_BITS:
-            self._use(chosen.codec)
+        if not self._is_automatic:
+            return
+        self._may_compress = chosen.may_compress
+        if not chosen.may_compress:
+            self._use("none")
+        elif not self._auto.steps and chosen.step_s and BITS[chosen.codec] <= SURE_BITS:
+            self._switch(chosen.codec)
             self._auto.steps = 1
-            if self._mesh.is_leader:
-                logger.info("codec: the gradient sum now takes %s", describe(chosen.codec))
+
+    def _switch(self, codec: str) -> None:
+        self._use(codec)
+        if self._mesh.is_leader:
+            logger.info(switch_line(codec))
 
     def _use(self, codec: str) -> None:
         self._auto.switch(codec)

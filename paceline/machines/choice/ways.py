@@ -291,10 +291,10 @@ class Profile(Struct):
 
 
 class Prediction(Struct):
-    """A way's step time, and for each of its ranks the time in the model and the memory.
+    """A way's step time, and for each of its ranks the time of its passes and the memory.
 
     `load` is the largest share of a machine's memory that it needs. `codec` is the one that the job's `sum_codec`
-    leads to, for the gradient sum or for a pipeline's activations.
+    leads to, for the gradient sum or for a pipeline's activations. "auto" `may_compress` only if the error feedback fits.
     """
 
     way: Way
@@ -303,3 +303,4 @@ class Prediction(Struct):
     memory_bytes: list[float]
     load: float
     codec: str = "none"
+    may_compress: bool = True
