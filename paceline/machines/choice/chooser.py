@@ -209,6 +209,7 @@ class Chooser:
             self.choose_soon(cause)
         elif has_partners:
             self._profile = self._updated(profile, observed)
+            self._watch.remember(profile, way, observed)
             self._arrangement.follow_codec(prediction.predict(self._profile, way))
             self._plan_review(_Review(self._profile, observed[0].step_s, cause))
 
@@ -240,7 +241,8 @@ class Chooser:
             self._adopt(found[0], began_s)
 
     def _improvements(self, review: _Review, profile: Profile) -> list[Prediction]:
-        found = step_watch.improvements(profile, way := self._arrangement.way, review.step_s)
+        way = self._arrangement.way
+        found = step_watch.improvements(profile, way, review.step_s, self._watch.measured_s)
         return [each for each in found if not review.only_balances or step_watch.is_alike(way, each.way)]
 
     def begin(self, work: Workload) -> None:

@@ -1,13 +1,14 @@
 """Watch the steps of the chosen way, ask for a review when they change for long, and correct the profile by them."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from paceline.machines.choice import prediction
+from paceline.machines.choice.kinds.base import MIN_GAIN
 from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.ways import Machine, Prediction, Profile, Way
 
@@ -33,6 +34,8 @@ MIN_SWITCH_GAIN = 0.08
 MIN_BALANCE_GAIN = 0.04
 """Another way on several machines must save this share of a step. Another balance is predicted better."""
 
+ALONE = Way("alone")
+
 
 class StepTimes(NamedTuple):
     """One machine's view of a step. `model_s`, `waited_s` and `overhead_s` are disjoint parts of `step_s`.
@@ -46,6 +49,7 @@ class StepTimes(NamedTuple):
         undisturbed_size: The size of those passes.
         sharing_s: The part of `model_s` that one process would not need.
         repeating_s: The part of `model_s` in which it has repeated other machines' passes for their side effects.
+        delayed_s: The time in which the script's thread was ready to run, but had no core.
     """
 
     step_s: float
@@ -62,6 +66,7 @@ class StepTimes(NamedTuple):
     undisturbed_size: float = 0.0
     sharing_s: float = 0.0
     repeating_s: float = 0.0
+    delayed_s: float = 0.0
 
     @property
     def script_s(self) -> float:
@@ -80,10 +85,15 @@ def medians(steps: Iterable[Sequence[StepTimes]]) -> list[StepTimes]:
 
 
 class StepWatch:
-    """All ranks give it the same times, so they start a review together."""
+    """All ranks give it the same times, so they start a review together.
+
+    Attributes:
+        measured_s: By `family`, the steps that have been measured since the speeds last changed.
+    """
 
     def __init__(self) -> None:
         self.trained_s = 0.0
+        self.measured_s: dict[Way, float] = {}
         self.restart()
 
     def restart(self) -> None:
@@ -101,6 +111,13 @@ class StepWatch:
         self._window = []
         self._spent_s = 0.0
         self._to_skip = max(self._to_skip, 1)
+
+    def remember(self, profile: Profile, way: Way, observed: Sequence[StepTimes]) -> None:
+        """Keep the step of this way, and the one that it must beat: that of the leader alone."""
+        self.measured_s[family(way)] = observed[0].step_s
+        if leader_s := alone_s(profile, way, observed, rank=0):
+            # Passes in turn are timed beside the sum's threads, which slow them, so a small gain may be none.
+            self.measured_s[ALONE] = leader_s * (1 - MIN_GAIN * KINDS[way.kind].takes_whole_passes)
 
     def insist(self) -> None:
         """Review the next window even if it shows no change."""
@@ -121,9 +138,11 @@ class StepWatch:
         self._window = []
         self._spent_s = 0.0
         if self._reference is not None:
-            if not self._insists and not _has_changed(self._reference, observed):
+            has_lost_gain = self._reference[0].step_s <= self.measured_s.get(ALONE, math.inf) < observed[0].step_s
+            if not (self._insists or has_lost_gain or _has_changed(self._reference, observed)):
                 return None
             self.has_changed = True
+            self.measured_s = {}
             self._window_s = min(2 * self._window_s, MAX_WINDOW_S)
         self._reference = observed
         self._insists = False
@@ -135,9 +154,13 @@ def can_correct_balance(first_step_s: float, predicted_s: float) -> bool:
     return max(LONG_STEP_S, predicted_s / 2) <= first_step_s <= 2 * predicted_s
 
 
+def family(way: Way) -> Way:
+    """Return a way without the figures that say how much each machine computes."""
+    return replace(way, cuts=(), shares=())
+
+
 def is_alike(way: Way, other: Way) -> bool:
-    """Return whether two ways differ only in how much each machine computes."""
-    return replace(other, cuts=way.cuts, shares=way.shares) == way
+    return family(way) == family(other)
 
 
 def _has_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
@@ -176,7 +199,8 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
         share = optimizer_shares.get(rank, 0.0)
         optimizer_s = min(machines[rank].optimizer_s, rest_s / share) if share else machines[rank].optimizer_s
         machines[rank] = replace(machines[rank], optimizer_s=optimizer_s, other_s=rest_s - share * optimizer_s)
-    return replace(profile, machines=machines)
+    sending_s = 0.0 if KINDS[way.kind].has_stages else max(each.sharing_s for each in observed)
+    return replace(profile, machines=machines, sending_s=sending_s)
 
 
 def _with_observed_passes(
@@ -187,11 +211,12 @@ def _with_observed_passes(
     times = observed[rank]
     if times.all_passes_s and not profile.side_calls and not way.recomputes:  # It has timed ordinary passes.
         return machine.scaled(times.all_passes_s / profile.passes / machine.pass_s(profile.rows))
+    computed_s = times.model_s - times.sharing_s  # The cost of sharing must not make the machine look slower alone.
     computes_only_some_rows = rows < profile.rows and not profile.division.whole_share
     if profile.is_outline and computes_only_some_rows and (whole_s := whole_pass_s(profile, rank, observed)):
         # Some rows may take as long as all, so their time must not scale that of the whole batch.
-        return replace(machine, passes_s=[(rows, times.model_s / profile.passes), (profile.rows, whole_s)])
-    return machine.scaled(times.model_s / expected_s) if expected_s and times.model_s else machine
+        return replace(machine, passes_s=[(rows, computed_s / profile.passes), (profile.rows, whole_s)])
+    return machine.scaled(computed_s / expected_s) if expected_s and computed_s > 0 else machine
 
 
 def whole_pass_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> float:
@@ -205,20 +230,41 @@ def whole_pass_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> 
     return profile.machines[rank].whole_s / max(1.0, excess) if excess <= CHANGE else 0.0
 
 
-def improvements(profile: Profile, way: Way, step_s: float) -> list[Prediction]:
+def alone_s(profile: Profile, way: Way, observed: Sequence[StepTimes], rank: int) -> float:
+    """Return a machine's step without the others, from passes that it has computed whole. It is 0 without any."""
+    times = observed[rank]
+    if times.all_passes_s:
+        return times.all_passes_s + times.script_s
+    whole_s = whole_pass_s(profile, rank, observed)
+    if not whole_s or profile.side_calls:
+        return 0.0
+    # A pipeline's stage steps only its own weights.
+    stepped = dict(zip(way.ranks, prediction.trained_shares(profile, way), strict=True)).get(rank, 0.0)
+    optimizer_s = (1 - stepped) * profile.machines[rank].optimizer_s
+    return times.passes * whole_s + max(0.0, times.script_s - times.loss_s) + optimizer_s
+
+
+def improvements(
+    profile: Profile, way: Way, step_s: float, measured_s: Mapping[Way, float] | None = None
+) -> list[Prediction]:
     """Return the ways that fit no worse and should be faster than the current one, which takes `step_s`.
 
-    Time that the profile cannot explain counts against every way that uses the link.
+    Time that the profile cannot explain counts against every way that uses the link. For another `family` than the
+    current one, a step in `measured_s` replaces the prediction.
     """
     current = prediction.predict(profile, way)
     unexplained_s = step_s - current.step_s
     found = []
     for each in prediction.candidates(profile):
-        if len(each.way.members) == 1:
-            is_faster = each.step_s < step_s
-        else:
-            each = replace(each, step_s=max(each.step_s + unexplained_s, max(each.busy_s)))
-            is_faster = each.step_s < (1 - (MIN_BALANCE_GAIN if is_alike(way, each.way) else MIN_SWITCH_GAIN)) * step_s
-        if is_faster and each.way != way and prediction.preference(each)[0] <= prediction.preference(current)[0]:
+        gain = 0.0
+        if len(each.way.members) > 1:
+            gain = MIN_BALANCE_GAIN if is_alike(way, each.way) else MIN_SWITCH_GAIN
+            # A pipeline has no gradient sum, so it is spared a sum that costs more than predicted.
+            spared_s = min(profile.sending_s, max(0.0, unexplained_s)) if KINDS[each.way.kind].has_stages else 0.0
+            each.step_s = max(each.step_s + unexplained_s - spared_s, *each.busy_s)
+        if measured_s and not is_alike(way, each.way):
+            each.step_s = measured_s.get(family(each.way), each.step_s)
+        fits_no_worse = prediction.preference(each)[0] <= prediction.preference(current)[0]
+        if each.step_s < (1 - gain) * step_s and each.way != way and fits_no_worse:
             found.append(each)
     return sorted(found, key=prediction.preference)

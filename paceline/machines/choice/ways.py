@@ -220,6 +220,7 @@ class Profile(Struct):
         sum_shares: By codec, the share of the gradients' bytes that it sends.
         sum_share: That share for the codec whose step is being predicted.
         feedback_bytes: The error feedback of a compressed sum.
+        sending_s: The observed time that the current way spends on sending gradients in its backward passes.
         division: What a divided batch costs. Until a trial has found that, it is nothing.
         obstacles: By technique or by kind, why a way would not keep one process's result.
         links: By the ranks of their ends. Without them, every hop counts as the worst link from the leader.
@@ -253,6 +254,7 @@ class Profile(Struct):
     sum_shares: dict[str, float] = field(default_factory=dict)
     sum_share: float = 1.0
     feedback_bytes: float = 0.0
+    sending_s: float = 0.0
     division: DivisionCost = DivisionCost()
     obstacles: dict[str, str] = field(default_factory=dict)
     links: list[list[Link]] = []

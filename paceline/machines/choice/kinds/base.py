@@ -95,7 +95,7 @@ class WayKind[Runner: WayRunner](ABC):
 
     @abstractmethod
     def passes_s(self, profile: Profile, way: Way) -> tuple[float, list[float]]:
-        """Return the time of the passes up to a sum of the gradients, and by rank its time in the model."""
+        """Return the time of the passes up to a sum of the gradients, and by rank the part that it computes."""
 
     def own_rows(self, profile: Profile, way: Way) -> list[int]:
         """Return the rows of a batch that each of the way's ranks computes."""

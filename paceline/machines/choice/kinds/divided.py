@@ -53,9 +53,7 @@ class Divided(WayKind[DividedBatch]):
         work = timing.relative_work(profile, way)
         peers = len(way.ranks) - 1
         earlier = profile.passes_per_sum - 1
-        sending_s = timing.sending_s(profile, way)
-        busy_s = [each * work + sending_s for each in whole_s]
-        passes_s = max(busy_s)
+        passes_s = max(whole_s) * work + timing.sending_s(profile, way)
         if peers:  # Each gradient is sent as soon as it exists, and the machines meet once before the backward pass.
             passes_s = timing.gradients_sent_s(
                 profile, way, passes_s, max(whole_s) / max(counts), (cost.joins + cost.norm_exchanges) // 2
@@ -63,8 +61,7 @@ class Divided(WayKind[DividedBatch]):
             passes_s += profile.passes_per_sum * timing.exchanges_s(profile, way, cost)
             passes_s += timing.send_s(profile, way, 0, 1 if profile.is_loss else 2)
         passes_s += earlier * (max(whole_s) * work + timing.send_s(profile, way, 0, 2 if profile.is_loss else 1))
-        busy_s = [last + earlier * each * work for last, each in zip(busy_s, whole_s, strict=True)]
-        return passes_s, busy_s
+        return passes_s, [profile.passes_per_sum * each * work for each in whole_s]
 
     def side_share(self, way: Way, rank: int) -> float:
         return way.shares[way.ranks.index(rank)] / sum(way.shares) if way.shares else 1.0

@@ -31,7 +31,7 @@ class Turns(WayKind[PassesInTurn]):
         sending_s = timing.sending_s(profile, way)
         passes = [profile.passes_per_sum * share / sum(way.shares) for share in way.shares]
         computed = [count + (profile.passes_per_sum - count) * profile.repeated_share for count in passes]
-        busy_s = [sending_s + count * each * work for count, each in zip(computed, whole_s, strict=True)]
+        busy_s = [count * each * work for count, each in zip(computed, whole_s, strict=True)]
         rotation = Rotation(way.shares)
         free_s = [0.0] * len(whole_s)
         script_s = 0.0
