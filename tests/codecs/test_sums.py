@@ -212,6 +212,28 @@ def test_auto_does_not_alternate_at_a_threshold():
     assert len(set(choices([1e8, 1e8] + [1.05e8, 1.05e8, 1.05e8, 1.2e8, 1.2e8, 1.2e8] * 4)[1:])) == 1
 
 
+def large_choices(sending_s, bits_per_s):
+    """Return the codec after each step of a model of 540 MB. `sending_s` maps a codec to the processor's time."""
+    auto = AutoCodec({kind: costs.dense(135_000_000, kind) for kind in costs.AUTO_CODECS})
+    found = []
+    for _ in range(12):
+        busy_s = sending_s(auto.codec)
+        if (codec := auto.propose([SumTimes(2 + busy_s, 1 + busy_s, 8 / bits_per_s, 1, busy_s)] * 2)) != auto.codec:
+            auto.switch(codec)
+        found.append(auto.codec)
+    return found
+
+
+def test_the_time_spent_on_an_exact_sum_does_not_hide_a_compressed_one():
+    assert set(large_choices(lambda codec: 3.0 if codec == "none" else 0.5, 1e9)[1:]) == {"int8"}
+
+
+def test_auto_gives_up_a_codec_that_costs_more_than_it_saves():
+    found = large_choices(lambda codec: 0.1 if codec == "none" else 3.0, 2e9)
+    assert found[1] != "none"
+    assert set(found[4:]) == {"none"}
+
+
 def test_the_hint_needs_a_fifth_of_a_step():
     assert not hint_line("int4", 0.81, 1.0)
     assert "--codec auto should make it 1.6 times as fast" in hint_line("int4", 1.0, 1.6)

@@ -143,7 +143,7 @@ def test_the_faster_machine_gets_more_rows_and_the_choice_is_printed(tmp_path, c
     closing, live = capfd.readouterr()
     assert f"divide each batch, and compute {fast} and {slow} of its rows" in live
     assert re.fullmatch(
-        r"Trained 8 steps .*\nA step took .*\n(The real gain.*\n)?(The most time.*\n)?"
+        r"Trained 8 steps .*\nA step took .*\n(The most time.*\n)?"
         r"The model is in \S+-machines/model.safetensors\n",
         closing,
     )

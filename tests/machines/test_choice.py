@@ -274,6 +274,19 @@ def test_error_feedback_counts_only_where_gradients_are_summed():
     assert extra_bytes(Way("alone")) == extra_bytes(Way("pipeline", (0, 1), cuts=(6,))) == 0
 
 
+def test_auto_keeps_a_way_that_fits_only_without_error_feedback():
+    way = Way("turns", (0, 1), (4, 4))
+    needed = prediction.predict(accumulated(60, [2, 2]), way).memory_bytes[0]
+
+    def under_auto(memory):
+        settings = {"sum_codec": "auto", "sum_shares": SUM_SHARES, "feedback_bytes": GB}
+        found = prediction.predict(accumulated(60, [2, 2], memory=[memory] * 2, **settings), way)
+        return found.codec, found.may_compress, found.load <= 1
+
+    assert under_auto(64 * GB) == ("int8", True, True)
+    assert under_auto(needed / 0.8) == ("none", False, True)
+
+
 def test_reading_large_outputs_counts_against_using_the_link():
     assert best(0.6, [2, 2], fetched_bytes=200 * MB).way == Way("alone")
 
@@ -361,6 +374,59 @@ def test_a_review_follows_a_slower_machine_and_a_slower_link():
 
     throttled = replace(start, machines=[replace(each, bits_per_s=10e6) for each in start.machines])
     assert step_watch.improvements(throttled, way, 3.6)[0].way == Way("alone")
+
+
+def reviewed(start, way, times, watch=None):
+    """Return the kinds of ways that a review prefers, if both machines have these times."""
+    watch = watch or StepWatch()
+    watch.remember(start, way, [times] * 2)
+    corrected = step_watch.corrected(start, way, [times] * 2)
+    return [each.way.kind for each in step_watch.improvements(corrected, way, times.step_s, watch.measured_s)]
+
+
+def in_turns(step_s, **changes):
+    """A step in which each machine computes one of two passes of 1.5 s, and otherwise waits."""
+    own = StepTimes(step_s, 1.5, step_s - 1.5, 2, 0, size=2, undisturbed_s=1.5, undisturbed_size=1)
+    return own._replace(**changes)
+
+
+TWO_TURNS = Way("turns", (0, 1), (1, 1))
+
+
+@pytest.mark.parametrize(("step_s", "expected"), [(2.7, []), (2.95, ["alone"]), (3.1, ["alone"])])
+def test_turns_without_a_prediction_must_show_a_gain(step_s, expected):
+    start = profile(0.6, [1, 1], passes=2, passes_per_sum=2, is_outline=True)
+    assert reviewed(start, TWO_TURNS, in_turns(step_s)) == expected
+
+
+def test_a_way_whose_own_work_costs_more_than_it_saves_is_left():
+    start, way = profile(0.6, [2, 2], size=1), Way("divided", (0, 1), (8, 8))
+    assert reviewed(start, way, StepTimes(2.3, 2.2, 0.1, 1, 0, size=1, sharing_s=1.2))[0] == "alone"
+    start.machines = [replace(each, whole_s=2.0) for each in start.machines]
+    assert reviewed(start, way, StepTimes(2.3, 2.2, 0.1, 1, 0, size=1))[0] == "alone"
+
+
+def test_a_costly_codec_is_left_for_a_pipeline_which_is_left_if_it_proves_slower():
+    start = profile(540, [1.5, 1.5], 1e9, 0.001, passes=2, passes_per_sum=2, sum_codec="auto", sum_shares=SUM_SHARES)
+    watch = StepWatch()
+    coding = in_turns(2.7, model_s=2.7, waited_s=0.0, sharing_s=1.2)
+    assert reviewed(start, TWO_TURNS, coding, watch) == ["pipeline"]
+    stages = prediction.candidates(start)[0].way
+    assert "turns" not in reviewed(start, stages, StepTimes(2.0, 1.5, 0.5, 2, 0), watch)
+    assert reviewed(start, stages, StepTimes(2.98, 1.5, 1.48, 2, 0), watch)[0] == "turns"
+
+
+def test_a_small_change_is_reviewed_if_it_ends_the_gain():
+    def reviews_after(later_s):
+        watch = StepWatch()
+        found = []
+        for step_s in [2.6] * 20 + [later_s] * 20:
+            if observed := watch.add([in_turns(step_s)] * 2):
+                watch.remember(profile(0.6, [1, 1]), TWO_TURNS, observed)
+                found.append(observed[0].step_s)
+        return found
+
+    assert (reviews_after(2.8), reviews_after(3.1)) == ([2.6], [2.6, 3.1])
 
 
 def test_only_trained_weights_take_time_to_move():

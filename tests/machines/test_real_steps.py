@@ -15,7 +15,7 @@ from paceline.machines.choice.step_watch import StepTimes
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Way
 from tests.machines import new_kind
 from tests.machines.choosing import on_machines
-from tests.machines.test_choice import MB, accumulated, profile
+from tests.machines.test_choice import MB, SUM_SHARES, accumulated, profile
 from tests.machines.test_falling_back import Particular, Shrinking, Storing, layers
 
 TURNS = Way("turns", (0, 1), (4, 4))
@@ -40,29 +40,54 @@ def test_a_pipeline_is_worth_its_trials_only_if_the_gradients_are_slow_to_send()
     assert not real_steps.can_start(accumulated(480, [1, 1]))
 
 
+def test_permission_to_compress_does_not_skip_the_trials_of_a_pipeline():
+    def can_start(codec):
+        return real_steps.can_start(accumulated(540, [1, 1], 1e9, sum_codec=codec, sum_shares=SUM_SHARES))
+
+    assert [can_start(each) for each in ("none", "auto", "int4")] == [False, False, True]
+
+
 def test_a_divided_batch_whose_halves_take_as_long_as_the_whole_is_left():
     found = timed(profile(0.6, [1, 1], obstacles={"pipeline": "no blocks"}), [1, 1], [1, 1])
     observed = [StepTimes(1.2, 1.0, 0.1, 1, 0, size=1)] * 2
-    assert speed.fastest_alone_s(found, observed) == pytest.approx(1.1)
+    assert speed.fastest_alone_s(found, DIVIDED, observed) == pytest.approx(1.1)
     assert step_watch.improvements(step_watch.corrected(found, DIVIDED, observed), DIVIDED, 1.2)[0].way == Way("alone")
 
 
 def test_sending_gradients_is_no_part_of_one_machines_step():
     half_warm = timed(profile(0.6, [1, 1]), [9, 1.2], [9, 1.2])
     halves = [StepTimes(0.7, 0.6, 0.0, 1, 0, size=1, sharing_s=0.1)] * 2
-    assert speed.fastest_alone_s(half_warm, halves) == pytest.approx(1.1)
+    assert speed.fastest_alone_s(half_warm, DIVIDED, halves) == pytest.approx(1.1)
 
 
 def test_one_machines_step_rests_on_undisturbed_passes_or_is_left_out():
     slowed = StepTimes(9.0, 6.0, 0.5, 8, 0, overhead_s=2.0, size=8)
     observed = [slowed._replace(undisturbed_s=4.0, undisturbed_size=4)] * 2
-    assert speed.fastest_alone_s(accumulated(1, [3, 3]), observed) == 8.5
-    assert speed.fastest_alone_s(accumulated(1, [3, 3]), [slowed] * 2) == 0
-    assert speed.fastest_alone_s(accumulated(1, [3, 3], memory=(400 * MB,) * 2), observed) is None
+    assert speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, observed) == 8.5
+    assert speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, [slowed] * 2) == 0
+    assert speed.fastest_alone_s(accumulated(1, [3, 3], memory=(400 * MB,) * 2), TURNS, observed) is None
     halves = [StepTimes(0.6, 0.5, 0.0, 1, 0, size=1)] * 2
-    assert speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [9, 9], [9, 9]), halves) == 0  # It compiled twice.
+    assert (
+        speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [9, 9], [9, 9]), DIVIDED, halves) == 0
+    )  # It compiled twice.
     longer_rows = [each._replace(size=2) for each in halves]
-    assert speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [1, 1], [1, 1]), longer_rows) == 0
+    assert speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [1, 1], [1, 1]), DIVIDED, longer_rows) == 0
+
+
+@pytest.mark.parametrize("cause", ["delayed_s", "sharing_s"])
+def test_passes_that_other_work_has_slowed_give_no_speedup(cause):
+    def alone_s(disturbed_s):
+        own = StepTimes(2.0, 1.0, 1.0, 8, 0, size=8, undisturbed_s=1.0, undisturbed_size=4, **{cause: disturbed_s})
+        return speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, [own] * 2)
+
+    assert (alone_s(0.05), alone_s(0.2)) == (2.0, 0)
+
+
+def test_one_machine_steps_the_weights_of_all_stages():
+    found = timed(profile(480, [1, 1]), [2, 2], [2, 2])
+    found.machines = [replace(each, optimizer_s=0.4) for each in found.machines]
+    stages = [StepTimes(1.5, 1.0, 0.3, 1, 0, size=1)] * 2
+    assert speed.fastest_alone_s(found, Way("pipeline", (0, 1), cuts=(6,)), stages) == pytest.approx(2.4)
 
 
 @pytest.mark.parametrize(

@@ -148,20 +148,43 @@ def test_a_pipe_gets_each_status_once_and_lines_by_machine(tmp_path):
     ("figures", "expected"),
     [
         ({"alone_s": 3.0}, "2.00 s, about 1.5 times as fast as the fastest single machine (3.00 s, estimated"),
-        ({"alone_s": 3.0, "shares_device": True}, "timed passes).\nThe real gain may be smaller"),
         ({"alone_s": 1.0}, "about 2.0 times slower than"),
         ({"alone_s": 2.02}, "about as fast as"),
-        ({"alone_s": 3.0, "measured_s": 1.0}, "2.00 s. Around step 5 it took 1.00 s, about 3.0 times"),
+        ({"alone_s": 3.0, "measured_s": 1.0}, "2.00 s. It was not compared"),
         ({"alone_s": None}, "fit on none of these machines"),
         ({"computing": 1}, "2.00 s at the end. One machine then trained alone"),
         ({}, "not compared"),
     ],
 )
 def test_the_speed_claims_only_what_is_known(figures, expected):
-    events = [ev.Step(0, compute_s=9), ev.Arrangement(0), ev.Step(0, compute_s=2)]
+    events = [ev.Step(0, compute_s=9), ev.Arrangement(0), *steps_of([9, 9, 2])]
     events.append(ev.Arrangement(0, step=5, **{"measured_s": 2.1} | figures))
     assert expected in speed_line(events) == speed_line([*events, ev.Arrangement(0, choosing_s=1)])
-    assert "not compared" in speed_line([*events, ev.Resume(0), ev.Step(0, compute_s=2)])
+    assert "not compared" in speed_line([*events, ev.Resume(0), *steps_of([2] * 3)])
+
+
+def steps_of(times_s):
+    return [ev.Step(0, compute_s=each) for each in times_s]
+
+
+@pytest.mark.parametrize(
+    "times_s",
+    [
+        [2] * 7 + [3.8] * 5,
+        [2] * 9 + [3.8] * 3,
+        [2] * 100 + [3.8] * 6 + [1],
+        [19, 11, 7, 5, 4.4, 3.8, 3.8, 3.8],
+        [3.8] * 100 + [30, 30, 3.8],
+        [3, 3.8, 4.6] * 30,
+    ],
+)
+def test_the_printed_step_is_that_of_the_latest_steady_steps(times_s):
+    assert speed_line(steps_of(times_s)).startswith("A step took 3.80 s")
+
+
+def test_a_step_covers_all_optimizers_and_needs_a_warm_one():
+    assert "3.00 s" in speed_line([ev.Step(0, compute_s=1), ev.Step(0, compute_s=2, optimizer_index=1)] * 6)
+    assert not speed_line(steps_of([20, 10]))
 
 
 def test_the_summary_of_machines_has_their_traffic_and_weights_and_no_servers(tmp_path, capsys):

@@ -73,7 +73,6 @@ class Announcer:
         self._announced = way.among_members()
         self._chosen_at = self.steps
         self._next_report = 0
-        self._recent.clear()
 
     def on_no_choice(self, cause: str, remedy: str) -> None:
         """Explain why the leader trains alone, without a comparison of the ways."""
@@ -117,12 +116,11 @@ class Announcer:
         self._schedule_report()
 
     def on_step(self, profile: Profile, way: Way, by_rank: Sequence[StepTimes]) -> None:
-        """Report the speed again at growing intervals, so that the closing figure covers most of the run."""
-        if self.steps - self._chosen_at > step_watch.WARM_UP_STEPS:
-            self._recent.append(by_rank)
+        """Report the speed of the latest steps again, at growing intervals."""
+        self._recent.append(by_rank)
         if self.steps == self._next_report:
-            self._schedule_report()
             self._event(way, **self._speed(profile, way, step_watch.medians(self._recent)))
+            self._schedule_report()
 
     def _give_hint(self, profile: Profile, chosen: Prediction) -> None:
         if not self._has_hinted and (line := report.compression_hint(profile, chosen)):
@@ -131,14 +129,16 @@ class Announcer:
 
     def _schedule_report(self) -> None:
         self._next_report = self.steps + max(3, (self.steps - self._chosen_at) // 3)
+        self._recent.clear()
 
     def _speed(self, profile: Profile, way: Way, observed: Sequence[StepTimes]) -> dict[str, Any]:
         figures: dict[str, Any] = {"measured_s": observed[0].step_s, "alone_s": 0.0}
         if len(way.ranks) > 1:
-            figures["alone_s"] = speed.fastest_alone_s(profile, observed)
-            figures["bottleneck"] = speed.largest_loss(profile, way, observed, self._mesh.machines)
             places = {self.places[self._mesh.machines[rank]] for rank in way.ranks}
-            figures["shares_device"] = len(places) < len(way.ranks)
+            alone_s = speed.fastest_alone_s(profile, way, observed)
+            # Machines on one CPU or GPU slow each other's passes, by an unknown amount.
+            figures["alone_s"] = 0.0 if alone_s and len(places) < len(way.ranks) else alone_s
+            figures["bottleneck"] = speed.largest_loss(profile, way, observed, self._mesh.machines)
         return figures
 
     def _candidate_lines(self, profile: Profile, chosen: Prediction) -> list[str]:

@@ -12,8 +12,11 @@ from paceline.machines.choice.ways import Profile, Way
 MIN_LOSS = 0.02
 """A smaller share of a step is not worth a line."""
 
+MAX_DISTURBANCE = 0.1
+"""If other work competes with a larger share of a machine's step, its times do not stand for one process's."""
 
-def fastest_alone_s(profile: Profile, observed: Sequence[StepTimes]) -> float | None:
+
+def fastest_alone_s(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> float | None:
     """Return the step of the fastest machine that fits the model alone.
 
     Returns:
@@ -22,17 +25,12 @@ def fastest_alone_s(profile: Profile, observed: Sequence[StepTimes]) -> float | 
     fitting = [rank for rank in range(len(observed)) if prediction.candidates(profile.of_ranks([rank]))[0].load <= 1]
     if not fitting:
         return None
-    return min(filter(None, (_alone_s(profile, rank, observed) for rank in fitting)), default=0.0)
-
-
-def _alone_s(profile: Profile, rank: int, observed: Sequence[StepTimes]) -> float:
+    estimates = [(step_s, rank) for rank in fitting if (step_s := step_watch.alone_s(profile, way, observed, rank))]
+    step_s, rank = min(estimates, default=(0.0, 0))
     times = observed[rank]
-    if times.all_passes_s:
-        return times.all_passes_s + times.script_s
-    whole_s = step_watch.whole_pass_s(profile, rank, observed)
-    if not whole_s or profile.side_calls:
-        return 0.0
-    return times.passes * whole_s + max(0.0, times.script_s - times.loss_s)
+    # Other threads receive gradients during a pass in turn, which takes about as long as sending them.
+    disturbed_s = times.delayed_s + (times.sharing_s if times.all_passes_s else 0.0)
+    return step_s if disturbed_s <= MAX_DISTURBANCE * (times.step_s - times.waited_s) else 0.0
 
 
 def largest_loss(profile: Profile, way: Way, observed: Sequence[StepTimes], machines: Sequence[int]) -> str:

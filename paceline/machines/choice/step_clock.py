@@ -1,6 +1,7 @@
 """Take one machine's times in the real steps."""
 
 import time
+from pathlib import Path
 
 from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_watch import StepTimes
@@ -86,4 +87,13 @@ class StepClock:
             undisturbed_size=gradients.undisturbed_size,
             sharing_s=gradients.sharing_s,
             repeating_s=gradients.repeating_s,
+            delayed_s=_read_delay_s(),
         )
+
+
+def _read_delay_s() -> float:
+    """Return how long this thread has waited for a core so far. Only Linux tells that."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0

@@ -296,7 +296,8 @@ class Prediction(Struct):
     """A way's step time, and for each of its ranks the time of its passes and the memory.
 
     `load` is the largest share of a machine's memory that it needs. `codec` is the one that the job's `sum_codec`
-    leads to, for the gradient sum or for a pipeline's activations. "auto" `may_compress` only if the error feedback fits.
+    leads to, for the gradient sum or for a pipeline's activations.
+    "auto" `may_compress` only if the error feedback fits.
     """
 
     way: Way

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
 
+from msgspec.structs import replace
+
 from paceline.monitor.report.summary_tables import in_seconds, times
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.store.events import event_types as ev
@@ -16,10 +18,16 @@ from paceline.utils.phrases import plural
 LEADER_LOG = "events/worker-0.jsonl"
 
 MAX_STEPS = 10_000
-"""The step time is the median of at most this many last steps."""
+"""The step time is the median of the later half of at most this many last steps."""
 
-SAME_WORK = 1.25
-"""Steps that differ by a larger factor from the compared ones may have done other work, such as on longer rows."""
+WARM_UP_STEPS = 2
+"""A way's first steps include its choice and its audits, and allocate memory."""
+
+SAME_PACE = 1.1
+"""Steps that differ by a larger factor do not stand for each other."""
+
+STEADY_STEPS = 5
+"""So many last steps with another pace show a lasting change. A third of a short run's later half suffices."""
 
 
 def closing_lines(folder: Path, summary: Summary) -> list[str]:
@@ -41,29 +49,40 @@ def closing_lines(folder: Path, summary: Summary) -> list[str]:
 
 
 def speed_line(events: Iterable[ev.TypedEvent]) -> str:
-    """Compare the steps since the last choice with one machine's, as far as the leader's events allow that.
+    """Compare the latest steady steps with one machine's, as far as the leader's events allow that.
 
     A second line names the largest loss of time, if the machines have measured it.
     """
     steps_s = deque[float](maxlen=MAX_STEPS)
     last = ev.Arrangement(0.0)
+    optimizer_index = 0
     for event in events:
         if isinstance(event, ev.Step):
-            steps_s.append(event.seconds)
+            is_same_step = steps_s and event.optimizer_index > optimizer_index  # Each optimizer logs its part.
+            steps_s.append(event.seconds + (steps_s.pop() if is_same_step else 0.0))
+            optimizer_index = event.optimizer_index
             continue
         if isinstance(event, ev.Arrangement) and event.choosing_s and not event.text:
             continue  # The way has only got other shares.
         last = event if isinstance(event, ev.Arrangement) else ev.Arrangement(0.0)
         if not last.measured_s:
             steps_s.clear()
-    if not (step_s := median(steps_s or [0.0])):
+    later_s = list(steps_s)[max(WARM_UP_STEPS, len(steps_s) // 2) :]
+    if not any(later_s):
         return ""
-    lines = [_comparison(step_s, last)]
-    if last.alone_s and last.alone_s > last.measured_s and last.shares_device:
-        lines.append("The real gain may be smaller, because machines on one CPU or GPU slow each other's passes.")
-    if last.bottleneck:
-        lines.append(last.bottleneck)
-    return "\n".join(lines)
+    step_s = _steady_s(later_s)
+    if not step_s / SAME_PACE <= last.measured_s <= step_s * SAME_PACE:  # The machines have compared other steps.
+        last = replace(last, alone_s=last.alone_s and 0.0, bottleneck="")
+    return "\n".join(filter(None, [_comparison(step_s, last), last.bottleneck]))
+
+
+def _steady_s(steps_s: list[float]) -> float:
+    """Return the median of these steps, or of the last ones if all of those are slower or all are faster."""
+    usual_s = median(steps_s)
+    count = min(STEADY_STEPS, max(2, len(steps_s) // 3))
+    latest_s = steps_s[-count - 1 : -1] or steps_s  # The last step may have fewer batches.
+    has_changed = min(latest_s) > usual_s * SAME_PACE or max(latest_s) < usual_s / SAME_PACE
+    return median(latest_s) if has_changed else usual_s
 
 
 def _comparison(step_s: float, last: ev.Arrangement) -> str:
@@ -73,10 +92,7 @@ def _comparison(step_s: float, last: ev.Arrangement) -> str:
     if last.alone_s is None:
         return f"{took}. The model is predicted to fit on none of these machines alone."
     if not last.alone_s:
-        return f"{took}. It was not compared with one machine, because no comparable whole pass was timed."
-    if not 1 / SAME_WORK <= last.measured_s / step_s <= SAME_WORK:
-        step_s = last.measured_s
-        took = f"{took}. Around step {last.step:,} it took {in_seconds(last.measured_s)}"
+        return f"{took}. It was not compared with one machine, because no comparable pass was timed undisturbed."
     alone = f"the fastest single machine ({in_seconds(last.alone_s)}, estimated from its timed passes)"
     return f"{took}, {_compared(step_s, last.alone_s)} {alone}."
 
@@ -92,10 +108,9 @@ def choice_lines(events: Iterable[ev.Arrangement]) -> list[str]:
     candidates: list[str] = []
     chosen: list[str] = []
     for event in events:
+        candidates = event.candidates or candidates
         if event.measured_s:
-            candidates = event.candidates or candidates
             chosen.append(event.text)
         else:
-            candidates = event.candidates or candidates
             chosen = [f"chosen: {event.way} ({event.flags})", *event.idle]
     return [line for line in (*candidates, *chosen) if line]

@@ -284,8 +284,6 @@ class Arrangement(_Tagged):
     """Beside `measured_s`, the estimated step of the fastest machine that fits the model, or None if none does."""
     bottleneck: str = ""
     """Beside `measured_s`, a sentence that names the largest loss of time."""
-    shares_device: bool = False
-    """Beside `measured_s`, whether several machines compute on one CPU or GPU."""
 
 
 class RepeatedWork(_Tagged):
