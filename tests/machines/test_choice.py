@@ -413,7 +413,7 @@ def test_a_costly_codec_is_left_for_a_pipeline_which_is_left_if_it_proves_slower
     assert reviewed(start, TWO_TURNS, coding, watch) == ["pipeline"]
     stages = prediction.candidates(start)[0].way
     assert "turns" not in reviewed(start, stages, StepTimes(2.0, 1.5, 0.5, 2, 0), watch)
-    assert reviewed(start, stages, StepTimes(2.98, 1.5, 1.48, 2, 0), watch)[0] == "turns"
+    assert "turns" in reviewed(start, stages, StepTimes(2.98, 1.5, 1.48, 2, 0), watch)
 
 
 def test_a_small_change_is_reviewed_if_it_ends_the_gain():

@@ -67,9 +67,8 @@ def test_one_machines_step_rests_on_undisturbed_passes_or_is_left_out():
     assert speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, [slowed] * 2) == 0
     assert speed.fastest_alone_s(accumulated(1, [3, 3], memory=(400 * MB,) * 2), TURNS, observed) is None
     halves = [StepTimes(0.6, 0.5, 0.0, 1, 0, size=1)] * 2
-    assert (
-        speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [9, 9], [9, 9]), DIVIDED, halves) == 0
-    )  # It compiled twice.
+    compiled_twice = timed(profile(0.6, [1, 1]), [9, 9], [9, 9])
+    assert speed.fastest_alone_s(compiled_twice, DIVIDED, halves) == 0
     longer_rows = [each._replace(size=2) for each in halves]
     assert speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [1, 1], [1, 1]), DIVIDED, longer_rows) == 0
 

@@ -86,25 +86,19 @@ class Announcer:
         self._event(Way("alone"), text=report.choice_sentence(Way("alone"), self._mesh.machines))
 
     def on_first_result(self, profile: Profile, way: Way, observed: Sequence[StepTimes], predicted_s: float) -> None:
-        """Compare the first steps of a way with their prediction, if there was one, and with one machine."""
+        """Report the first steps of a way, beside their prediction if there was one."""
         if not self._mesh.is_leader:
             return
         step_s = observed[0].step_s
-        passes = observed[0].passes
         text = f"a step takes {Seconds(step_s)}"
         candidates = []
         if not predicted_s:
             now = step_watch.corrected(profile, way, observed)
-            candidates = self._candidate_lines(now, prediction.predict(now, way))
-            self._give_hint(now, prediction.predict(now, way))
-        elif passes in (0, profile.passes):
+            chosen = prediction.predict(now, way)
+            candidates = self._candidate_lines(now, chosen)
+            self._give_hint(now, chosen)
+        elif observed[0].passes in (0, profile.passes):  # The choice may have assumed other passes.
             text += f"; the prediction was {Seconds(predicted_s)}"
-        else:  # The script accumulates other passes in a step than the choice has assumed.
-            predicted_s = prediction.predict(step_watch.recounted(profile, observed), way).step_s
-            text += f"; the prediction for its {passes:g} pass{'es' * (passes > 1)} was {Seconds(predicted_s)}"
-        figures = self._speed(profile, way, observed)
-        if figures.get("alone_s"):
-            text += f". The fastest machine alone would take about {Seconds(figures['alone_s'])}"
         if len(way.ranks) == 1 and MIN_GAIN * step_s < prediction.ALONE_S:
             text += f". A plain process would be faster, because paceline adds about {Seconds(prediction.ALONE_S)}"
         text += f". To repeat this without measuring, use {report.flags(way)}"
@@ -112,7 +106,9 @@ class Announcer:
             names = report.listed([self._mesh.machines[rank] for rank in way.ranks])
             text += f" on machine{'s' * (len(way.ranks) > 1)} {names}"
         logger.debug(text)
-        self._event(way, predicted_s=predicted_s, text=text, candidates=candidates, **figures)
+        self._event(
+            way, predicted_s=predicted_s, text=text, candidates=candidates, **self._speed(profile, way, observed)
+        )
         self._schedule_report()
 
     def on_step(self, profile: Profile, way: Way, by_rank: Sequence[StepTimes]) -> None:

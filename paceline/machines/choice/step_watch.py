@@ -34,6 +34,9 @@ MIN_SWITCH_GAIN = 0.08
 MIN_BALANCE_GAIN = 0.04
 """Another way on several machines must save this share of a step. Another balance is predicted better."""
 
+MAX_SENDING_S_PER_BYTE = 1e-8
+"""Even a slow codec takes less for a byte of gradients, so further time in sharing has another cause."""
+
 ALONE = Way("alone")
 
 
@@ -199,7 +202,7 @@ def corrected(profile: Profile, way: Way, observed: Sequence[StepTimes]) -> Prof
         share = optimizer_shares.get(rank, 0.0)
         optimizer_s = min(machines[rank].optimizer_s, rest_s / share) if share else machines[rank].optimizer_s
         machines[rank] = replace(machines[rank], optimizer_s=optimizer_s, other_s=rest_s - share * optimizer_s)
-    sending_s = 0.0 if KINDS[way.kind].has_stages else max(each.sharing_s for each in observed)
+    sending_s = min(observed[0].sharing_s, MAX_SENDING_S_PER_BYTE * profile.total("trained_bytes"))
     return replace(profile, machines=machines, sending_s=sending_s)
 
 
@@ -260,7 +263,8 @@ def improvements(
         if len(each.way.members) > 1:
             gain = MIN_BALANCE_GAIN if is_alike(way, each.way) else MIN_SWITCH_GAIN
             # A pipeline has no gradient sum, so it is spared a sum that costs more than predicted.
-            spared_s = min(profile.sending_s, max(0.0, unexplained_s)) if KINDS[each.way.kind].has_stages else 0.0
+            ends_sums = KINDS[each.way.kind].has_stages and not KINDS[way.kind].has_stages
+            spared_s = min(profile.sending_s, max(0.0, unexplained_s)) if ends_sums else 0.0
             each.step_s = max(each.step_s + unexplained_s - spared_s, *each.busy_s)
         if measured_s and not is_alike(way, each.way):
             each.step_s = measured_s.get(family(each.way), each.step_s)
