@@ -40,7 +40,7 @@ def follow(ways, reviews=True):
         found = [way for way in remaining if is_possible(way) and max(way.ranks) < len(profile.machines)]
         return [prediction.predict(profile, way) for way in found[:1] or [Way("alone")]]
 
-    def improvements(profile, way, step_s):
+    def improvements(profile, way, *_):
         del remaining[: 1 + next((i for i, each in enumerate(remaining) if each.among_members() == way), -1)]
         return [prediction.replace(each, step_s=0.0) for each in candidates(profile) if remaining]
 
