@@ -17,6 +17,7 @@ from benchmarks.harness import Unavailable
 
 BENCHMARKS = {
     "paced": "paced.comparison",
+    "paced_loops": "paced.comparison",
     "paced_compressed": "paced.comparison",
     "paced_ddp": "paced.comparison",
     "paced_ssh": "paced.comparison",

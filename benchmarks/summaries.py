@@ -83,6 +83,12 @@ def _estimate(scenario_name: str, step_s: float) -> str:
     return f"{estimated_gain(step_s, scenario.job.parameters, bits, scenario.link):.2f}×"
 
 
+def _scenarios(results: Results, benchmark: str) -> list[str]:
+    """Return the quoted names of a benchmark's stored scenarios, in the order of `SCENARIOS`."""
+    stored = {name.partition(",")[0] for name in results.names(benchmark)}
+    return [f"`{name}`" for name in SCENARIOS if f"`{name}`" in stored]
+
+
 def your_gain(_results: Results) -> Lines:
     steps_s = (0.5, 2, 8)
     yield "Link", "Trained parameters", *(f"A step of {step_s:g} s" for step_s in steps_s)
@@ -98,7 +104,7 @@ def your_gain(_results: Results) -> Lines:
 
 def gpu_pace(results: Results) -> Lines:
     yield "One step of", "One process takes", "Estimate", "paceline against one process", "paceline against DDP"
-    for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced")):
+    for scenario in _scenarios(results, "paced"):
         plain, ddp = (results.row("paced", f"{scenario}, a step: {side} / paceline") for side in (PLAIN, "DDP"))
         step_s = plain["medians"][PLAIN]
         yield scenario, duration(step_s), _estimate(scenario, step_s), _ratio(plain, 2), _ratio(ddp, 2)
@@ -107,7 +113,7 @@ def gpu_pace(results: Results) -> Lines:
 def compressed_speed(results: Results) -> Lines:
     sides = PLAIN, *HOOK_SIDES
     yield "One step of", "One process takes", "Estimate", *(f"paceline against {side}" for side in sides)
-    for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced_compressed")):
+    for scenario in _scenarios(results, "paced_compressed"):
         rows = [results.row("paced_compressed", f"{scenario}, a step: {side} / paceline") for side in sides]
         step_s = rows[0]["medians"][PLAIN]
         yield scenario, duration(step_s), _estimate(scenario, step_s), *(_ratio(row, 2) for row in rows)
@@ -115,7 +121,7 @@ def compressed_speed(results: Results) -> Lines:
 
 def torchrun_programs(results: Results) -> Lines:
     yield "One step of", "One process takes", "`--ddp` against one process", "`--ddp` against DDP on Gloo"
-    for scenario in dict.fromkeys(name.partition(",")[0] for name in results.names("paced_ddp")):
+    for scenario in _scenarios(results, "paced_ddp"):
         plain, ddp = (results.row("paced_ddp", f"{scenario}, a step: {side} / `--ddp`") for side in (PLAIN, "DDP"))
         yield scenario, duration(plain["medians"][PLAIN]), _ratio(plain, 2), _ratio(ddp, 2)
 

@@ -119,7 +119,8 @@ class PacedModel(nn.Module):
         for layer in self.layers:
             hidden = layer(hidden)
         logits = self.lm_head(hidden[:, 0].float())
-        return {"loss": nn.functional.cross_entropy(logits, labels[:, 0])}
+        # As in a language model, the logits have a dimension for the tokens.
+        return {"loss": nn.functional.cross_entropy(logits, labels[:, 0]), "logits": logits.unsqueeze(1)}
 
 
 def _even_parts(total: int, count: int) -> list[int]:
