@@ -8,7 +8,7 @@ import socket
 import statistics
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
@@ -23,11 +23,11 @@ class Unavailable(Exception):
     """This machine cannot run the benchmark, which therefore does not count as passed."""
 
 
-def interleave[Result](cases: dict[str, Callable[[], Result]], repetitions: int) -> dict[str, list[Result]]:
+def interleave[Result](cases: Mapping[str, Callable[[], Result]], repetitions: int) -> dict[str, list[Result]]:
     """Run each case once per repetition, and return its results. The order alternates, so drift affects all alike."""
     seen: dict[str, list[Result]] = {name: [] for name in cases}
     for repetition in range(repetitions):
-        for name in reversed(cases) if repetition % 2 else cases:
+        for name in reversed(list(cases)) if repetition % 2 else cases:
             seen[name].append(cases[name]())
     return seen
 
