@@ -4,7 +4,7 @@ import statistics
 
 import torch
 from accelerate import Accelerator, DistributedDataParallelKwargs
-from tqdm.auto import tqdm
+from tqdm.auto import tqdm  # type: ignore[import-untyped]
 
 from benchmarks.paced.workload import MAX_GRADIENT_NORM, StepReport, Workload
 

@@ -64,7 +64,7 @@ def main(trainer_class: type[Trainer] = Trainer) -> None:
     if workload.mode == "ddp":
         trainer.add_callback(HookInstaller(trainer, workload))
     trainer.train()
-    trainer.evaluate()
+    trainer.log_metrics("eval", trainer.evaluate())
 
     for logged in trainer.state.log_history:
         if "loss" in logged:
