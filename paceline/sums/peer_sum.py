@@ -2,9 +2,11 @@
 
 A *leaf* is a tensor that gets a gradient, usually a parameter, and has the same index on all ranks. A rank's *term* of
 a leaf is its own gradient. Terms are added in the order of the ranks, and a rank that compresses a value goes on with
-the value that its peers decode. All ranks thus get the same bits, whatever the buckets, the timing and the transport.
+the value that its peers decode. All ranks thus get the same bits, whatever the buckets and the timing.
 """
 
+import functools
+from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
 
 import torch
@@ -19,7 +21,10 @@ from paceline.sums.schedule import BucketSchedule, sending_order, slice_count
 from paceline.utils.torch_private import foreach_add, foreach_add_, foreach_copy_, foreach_mul_
 
 WHOLE = 0
-"""Residuals are kept by the number of a term's slice. A term that is not cut is the slice with this number."""
+"""Residuals are kept by the number of a term's slice. The only peer gets the slice with this number."""
+
+UNCUT = -1
+"""The number of the only slice of a leaf that one of several ranks adds up."""
 
 
 class PeerSum:
@@ -33,6 +38,7 @@ class PeerSum:
         leaves: The leaves, which give the gradients' shapes.
         compression: The codec and its error feedback. Without it, the sum is exact.
         absent: The leaves whose term is only zeros, because a collective needs one. Their residuals wait.
+        adders: The result of `assign_small_leaves`. A collective transport needs equal parts, and so has none.
     """
 
     def __init__(
@@ -41,11 +47,13 @@ class PeerSum:
         leaves: Mapping[int, Tensor],
         compression: Compression | None = None,
         absent: Container[int] = (),
+        adders: Mapping[int, int] | None = None,
     ) -> None:
         self._peers = peers
         self._leaves = leaves
         self._compression = compression
         self._absent = absent
+        self._adders = adders or {}
         self._sparse: set[int] = set()
         """The leaves that are known to have a sparse term. Error feedback would give them rows that no batch used."""
         self._payloads: list[tuple[list[int], Tensor]] = []
@@ -54,8 +62,11 @@ class PeerSum:
         self._totals: Tensors = {}
         self._slices: dict[int, Tensors] = {}
         """By rank, the views of `_totals` that it adds up. It is empty if the terms are not cut."""
+        self._present: set[int] = set()
+        """The leaves that are known to have a term on any rank."""
         if compression is not None:
             compression.take_place(peers.rank, peers.size)
+            compression.residuals.join_slices(self._adders, peers.size, UNCUT)
 
     # Buckets ----------------------------------------------------------------------------------------------------------
 
@@ -100,7 +111,7 @@ class PeerSum:
             encoded = self._encode(terms, WHOLE, is_own=True)
             self._peers.send_terms(dict.fromkeys(sending_order(rank, size), encoded), terms)
             return
-        slices = _cut(terms, size)
+        slices = self._cut(terms)
         by_peer = {peer: self._encode(slices[peer], peer, is_own=False) for peer in sending_order(rank, size)}
         self._peers.send_terms(by_peer, slices[rank])
 
@@ -160,20 +171,21 @@ class PeerSum:
         return terms | self._only_final(peer, totals)
 
     def _add_slices(self, terms: Tensors, shares: Sequence[float] | None) -> Tensors:
-        """Return a flat tensor for each leaf that has a term anywhere. Only this rank's slice of it is the sum.
+        """Return a flat tensor for each leaf that this rank has a term or a slice of. Only that slice is the sum.
 
         If three ranks have the terms [1, 2, 3], [10, 20, 30] and [100, 200, 300], rank 1 returns [10, 222, 30].
         `gather` then overwrites the other two slices.
         """
         own_rank = self._peers.rank
-        size = self._peers.size
         totals = {index: flat(term) for index, term in terms.items()}
+        self._present.update(totals)
+        self._slices = self._cut(totals)
 
         # A fixed order of additions makes the last bits independent of which message arrives first.
         summed: Tensors = {}
-        for rank in range(size):
+        for rank in range(self._peers.size):
             if rank == own_rank:
-                slices = {index: total.tensor_split(size)[rank] for index, total in totals.items()}
+                slices = self._slices[rank]
                 _weigh(slices, shares, rank)
             else:
                 slices = self._receive_slices(rank, shares)
@@ -182,12 +194,25 @@ class PeerSum:
                 foreach_add_([summed[index] for index in common], [slices[index] for index in common])
             summed = slices | summed  # A leaf that has no sum yet starts it with this slice.
 
-        for index in summed:
-            if index not in totals:  # Only other ranks have a term.
-                totals[index] = summed[index].new_empty(self._leaves[index].numel())
-        self._slices = _cut(totals, size)
+        # Only other ranks have a term for these.
+        missing = {
+            index: summed[index].new_empty(self._leaves[index].numel()) for index in summed if index not in totals
+        }
+        for rank, slices in self._cut(missing).items():
+            self._slices[rank].update(slices)
         _copy(summed, self._slices[own_rank])
-        return totals
+        return totals | missing
+
+    def _cut(self, tensors: Tensors) -> dict[int, Tensors]:
+        """Return the parts of flat tensors that each rank adds up."""
+        by_rank: dict[int, Tensors] = {rank: {} for rank in range(self._peers.size)}
+        for index, tensor in tensors.items():
+            if index in self._adders:
+                by_rank[self._adders[index]][index] = tensor
+            else:
+                for rank, part in enumerate(tensor.tensor_split(len(by_rank))):
+                    by_rank[rank][index] = part
+        return by_rank
 
     def _receive_slices(self, peer: int, shares: Sequence[float] | None) -> Tensors:
         """Wait for all of a peer's buckets, and return this rank's slice of each of its final terms."""
@@ -204,7 +229,9 @@ class PeerSum:
     def _only_final(self, peer: int, received: Tensors) -> Tensors:
         final = self._peers.final_terms(peer)
         self._sparse.update(final.sparse)
-        return {index: received[index] for index in (*final.dense, *final.sparse)}
+        indices = {*final.dense, *final.sparse}
+        self._present |= indices
+        return {index: term for index, term in received.items() if index in indices}
 
     def _send_summed_slices(self) -> None:
         """This rank's term of its own slice was never compressed, so the residual of that slice is that of the sum."""
@@ -212,18 +239,27 @@ class PeerSum:
         own = self._slices[rank]
         peers = sending_order(rank, self._peers.size)
         for bucket in self.buckets(own):
-            by_peer = {peer: {index: self._slices[peer][index] for index in bucket} for peer in peers}
+            cut = [index for index in bucket if index not in self._adders]
+            by_peer = {peer: {index: self._slices[peer][index] for index in cut} for peer in peers}
             self._peers.send_sums(self._encode(bucket, rank, is_own=True), by_peer)
         self._round_as_sent(own)
 
     def _receive_summed_slices(self, peer: int, slices: Tensors) -> None:
-        # Every rank has the same leaves by now, so their number tells when a peer's slices are complete.
+        # Every rank knows the same leaves by now, so their number tells when a peer's slices are complete.
         buckets = self._peers.receive_sums(peer)
-        missing = len(slices)
+        missing = self._part_counts[peer]
         while missing:
             bucket = next(buckets)
-            _copy(bucket, slices)
             missing -= len(bucket)
+            for index in bucket.keys() - slices.keys():  # This rank has no term. The tensor is a view of the message.
+                self._totals[index] = bucket.pop(index).clone()
+            _copy(bucket, slices)
+
+    @functools.cached_property
+    def _part_counts(self) -> list[int]:
+        """By rank, the number of tensors that it adds up."""
+        counts = Counter(map(self._adders.get, self._present))
+        return [counts[rank] + counts[None] for rank in range(self._peers.size)]
 
     # Compression ------------------------------------------------------------------------------------------------------
 
@@ -236,9 +272,11 @@ class PeerSum:
         """
         values = list(tensors.values())
         compression = self._compression
-        if compression is None or not self._is_compressed(next(iter(tensors))):
+        if compression is None or not tensors or not self._is_compressed(next(iter(tensors))):
             return Bucket(tensors, values, None)
-        keys = [None if index in self._absent else (index, part) for index in tensors]
+        keys = [
+            None if index in self._absent else (index, UNCUT if index in self._adders else part) for index in tensors
+        ]
         with torch.no_grad():
             carried, source_norms = compression.residuals.carry(keys, values)
             payload, left = sums.encode_terms(compression.codec, values, carried)
@@ -254,12 +292,6 @@ class PeerSum:
         for indices, payload in self._payloads:
             assert self._compression is not None
             sums.decode_terms(self._compression.codec, payload, [tensors[index] for index in indices])
-
-
-def _cut(tensors: Tensors, size: int) -> dict[int, Tensors]:
-    """Return each rank's slices of flat tensors."""
-    by_leaf = {index: tensor.tensor_split(size) for index, tensor in tensors.items()}
-    return {rank: {index: slices[rank] for index, slices in by_leaf.items()} for rank in range(size)}
 
 
 def _weigh(tensors: Tensors, shares: Sequence[float] | None, rank: int) -> None:

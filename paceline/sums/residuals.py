@@ -1,6 +1,6 @@
 """The error feedback of a compressed gradient sum, which leaves out what the program has not applied."""
 
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -122,6 +122,14 @@ class Residuals:
                 # A rank's own slice held the error of the average, multiplied by the number of ranks.
                 residual = piece / size if part == rank else piece
                 self._committed[index, part] = Residual(residual, source_norm / size)
+
+    def join_slices(self, indices: Iterable[int], size: int, part: int) -> None:
+        """Turn these leaves' residuals of `size` slices, which release 0.4.0 has saved, into one with this number."""
+        for index in indices:
+            if (index, size - 1) in self._committed:
+                keys = [(index, each) for each in range(size)]
+                values, norms = zip(*(self._committed.pop(key) for key in keys if key in self._committed), strict=True)
+                self._committed[index, part] = Residual(torch.cat(values), torch.stack(norms).norm())
 
     def _take_pending(self, indices: Container[int] | None) -> dict[Key, Residual]:
         keys = [key for key in self._pending if indices is None or key[0] in indices]

@@ -1,6 +1,7 @@
 """Decide who adds which part of a gradient, in which order the peers are served, and where the buckets end."""
 
-from collections.abc import Iterable
+import heapq
+from collections.abc import Iterable, Mapping
 
 from torch import Tensor
 
@@ -9,6 +10,9 @@ MIN_BUCKET_BYTES = 64 << 10
 
 MAX_BUCKET_BYTES = 2**25
 """A bucket ends at this size at the latest, which limits the memory for joining its tensors."""
+
+MAX_IMBALANCE = 1 / 16
+"""A leaf is small if it has at most this part of the bytes that one rank adds up."""
 
 BUCKET_ENDS = tuple(end / 64 for end in (1, 2, 4, 8, 16, 24, 32, 40, 47, 52, 56, 59, 61, 62, 63, 64))
 """The shares of all gradient bytes at which a bucket ends. Each bucket waits for the device once, so there are few.
@@ -25,6 +29,30 @@ def slice_count(size: int) -> int:
     (1, 8)
     """
     return size if size > 2 else 1
+
+
+def assign_small_leaves(leaves: Mapping[int, Tensor], size: int) -> dict[int, int]:
+    """Return for each small leaf the rank that adds up all of it. Only the others are cut into slices.
+
+    A slice costs Python time whatever its length, so cutting every leaf would make that time grow with the ranks.
+    Consecutive leaves go to different ranks, so that each bucket uses all links.
+
+    >>> import torch
+    >>> assign_small_leaves(dict(enumerate(map(torch.empty, [2, 900, 1, 1, 1, 1]))), 3)
+    {0: 0, 2: 1, 3: 2, 4: 1, 5: 2}
+    """
+    if slice_count(size) == 1:
+        return {}
+    sizes = {index: leaf.numel() * leaf.itemsize for index, leaf in leaves.items()}
+    max_bytes = MAX_IMBALANCE * sum(sizes.values()) / size
+    loads = [(0, rank) for rank in range(size)]
+    ranks = {}
+    for index, nbytes in sorted(sizes.items()):
+        if nbytes <= max_bytes:
+            load, rank = loads[0]
+            ranks[index] = rank
+            heapq.heapreplace(loads, (load + nbytes, rank))
+    return ranks
 
 
 def sending_order(rank: int, size: int) -> list[int]:

@@ -17,10 +17,13 @@ from paceline.machines.batches import BatchOffers
 from paceline.split import link_mesh
 from paceline.split.control_rounds import MAX_NEIGHBOURS
 from paceline.split.link_mesh import LinkMesh
+from paceline.split.sharing import link_peers
 from paceline.split.sharing.gradient_sums import copy_from_first_rank
 from paceline.split.sharing.lazy_tensor import LazyTensor, Values, meta
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.messages import LinkChannel
+from paceline.sums.compression import Compression
+from paceline.sums.peer_sum import UNCUT, PeerSum
 
 TIMEOUT_S = 60
 
@@ -252,6 +255,41 @@ def test_many_gradients_travel_in_few_buckets_and_keep_their_own_memory(is_last)
 
     (network := Network(2)).run(script)
     assert 10 < network.sent[0] <= 17
+
+
+@pytest.mark.parametrize("codec", ["none", "int4"])
+def test_the_tensors_that_a_machine_handles_do_not_grow_with_the_machines(codec, monkeypatch):
+    pack = link_peers._pack
+    packed = Counter()
+
+    def counting_pack(bucket):
+        packed[threading.get_ident()] += len(bucket.tensors)
+        return pack(bucket)
+
+    def script(mesh):
+        leaves = {index: nn.Parameter(torch.zeros(8, 256)) for index in range(300)}
+        total = LinkSum(LinkChannel(mesh), "gradients")
+        total.compression.use(codec)
+        with total.collecting(leaves, is_last=True):
+            # No machine but the first has a term of the first leaves.
+            sum(leaf.sum() for index, leaf in leaves.items() if index > 9 or mesh.is_leader).backward()
+        total.finish(1)
+        return [round(leaf.grad.mean().item()) for leaf in leaves.values()]
+
+    monkeypatch.setattr(link_peers, "_pack", counting_pack)
+    assert Network(8).run(script) == [[1] * 10 + [8] * 290] * 8
+    assert max(packed.values()) <= 310
+
+
+def test_residuals_of_slices_continue_as_that_of_a_whole_leaf():
+    """Release 0.4.0 has cut every leaf among three or more machines."""
+    compression = Compression("int4")
+    pieces = [torch.full((2,), value, dtype=torch.bfloat16) for value in (1, 2, 3)]
+    compression.load_state_dict({"place": [1, 3], "keys": [[7, 0], [7, 1], [7, 2]], "residuals": pieces})
+    PeerSum(Mock(rank=1, size=3), {}, compression, adders={7: 2})
+    (carried,), _ = compression.residuals.carry([(7, UNCUT)], [torch.ones(6)])
+    assert carried.tolist() == [1, 1, 2, 2, 3, 3]
+    assert compression.state_dict()["keys"] == [[7, UNCUT]]
 
 
 @pytest.mark.parametrize("dense_rank", [None, 2])

@@ -105,7 +105,7 @@ class LinkMeter:
             if nbytes := sum(each.nbytes for each in arrivals):
                 s_per_byte = max(s_per_byte, busy_s(arrivals, self._previous_s[machine]) / nbytes)
             self._previous_s[machine] = arrivals[-1].arrived_s
-        slices = slice_count(self._mesh.size)  # A peer sends this machine one slice of each term.
+        slices = slice_count(self._mesh.size)  # A peer sends this machine that part of its terms.
 
         now_s = self._read_clock()
         times = SumTimes(now_s - self._step_began_s, self._overlap_s, s_per_byte / slices, self._sums)

@@ -165,6 +165,8 @@ def _pack(bucket: Bucket) -> memoryview:
     The values come first, so that they are aligned. Their description and its length follow.
     """
     tensors = list(bucket.tensors.values())
+    if not tensors:  # Every peer gets the same number of buckets, even if it adds up nothing of one.
+        return memoryview(b"")
     codec = None if bucket.codec is None else label(bucket.codec)
     contents = _Contents(dtype_name(tensors[0].dtype), list(bucket.tensors), list(map(Tensor.numel, tensors)), codec)
     description = msgspec.msgpack.encode(contents)
@@ -186,6 +188,8 @@ def _pack(bucket: Bucket) -> memoryview:
 def _unpack(payload: Bytes, leaves: Mapping[int, Tensor]) -> Tensors:
     """Return a message's flat tensors, with one transfer to each device of the `leaves`, where they are decoded."""
     view = memoryview(payload)
+    if not view:
+        return {}
     value_bytes = len(view) - LENGTH_BYTES - int.from_bytes(view[-LENGTH_BYTES:], "little")
     contents = msgspec.msgpack.decode(view[value_bytes:-LENGTH_BYTES], type=_Contents)
     raw = from_bytes(view[:value_bytes], torch.uint8, [value_bytes])

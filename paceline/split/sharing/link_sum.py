@@ -24,7 +24,7 @@ from paceline.split.sharing.sum_check import Samples, SumCheck
 from paceline.sums.compression import Compression
 from paceline.sums.peer_sum import PeerSum
 from paceline.sums.residuals import is_reset
-from paceline.sums.schedule import BucketSchedule
+from paceline.sums.schedule import BucketSchedule, assign_small_leaves
 from paceline.utils.program_line import program_line
 from paceline.utils.torch_private import post_accumulate_grad_hooks
 
@@ -112,7 +112,8 @@ class LinkSum(GradientSum):
         """Start a sum. The leaves still show the gradients that the script has left in them."""
         is_exact = self.compression.is_exact or not self.may_compress()
         self.peers.leaves = self._leaves
-        self._sum = PeerSum(self.peers, self._leaves, None if is_exact else self.compression)
+        adders = assign_small_leaves(leaves, self._mesh.size)
+        self._sum = PeerSum(self.peers, self._leaves, None if is_exact else self.compression, adders=adders)
         residuals = self.compression.residuals
         if is_exact:
             residuals.clear()
