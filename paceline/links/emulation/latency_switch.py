@@ -14,6 +14,9 @@ SOL_PACKET = 263
 PACKET_IGNORE_OUTGOING = 23
 PACKET_VNET_HDR = 15
 """From <linux/if_packet.h>. The vnet header lets frames with segmentation and checksum offload pass unchanged."""
+SO_SNDBUFFORCE = 32
+SO_RCVBUFFORCE = 33
+"""From <asm/socket.h>. The usual options are capped at a few megabytes, beyond which the switch would drop frames."""
 ETH_P_ALL = 3
 HEAD_BYTES = 10
 ADDRESS_BYTES = 6
@@ -32,7 +35,7 @@ def ports(devices: Sequence[str]) -> list[socket.socket]:
         sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
         sock.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
         sock.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
-        for buffer in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        for buffer in (SO_SNDBUFFORCE, SO_RCVBUFFORCE):
             sock.setsockopt(socket.SOL_SOCKET, buffer, BUFFER_BYTES)
         sock.bind((device, ETH_P_ALL))
         sock.setblocking(False)
