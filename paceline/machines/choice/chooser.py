@@ -497,6 +497,8 @@ class Chooser:
     def _agree_on_best(self, ranking: Ranking, profile: Profile, is_needed: bool) -> Prediction | None:
         """Return the leader's best way that fits. If one `is_needed` to go on, a chance to fit suffices."""
         ranked = ranking(profile) if self._mesh.is_leader else []
+        if profile.is_outline:
+            ranked = real_steps.worth_trials(ranked)
         found = [each for each in ranked if each.load <= 1]
         if is_needed and ranked and not found:
             found = memory_limits.worth_trying(profile, ranked)

@@ -1,5 +1,6 @@
 """Choose a way from the times of real steps, so that a model which fits starts to train without trial passes."""
 
+import math
 from collections.abc import Sequence
 from statistics import fmean, median_low
 from typing import NamedTuple
@@ -7,11 +8,16 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from paceline.machines.choice import prediction
+from paceline.machines.choice.kinds.table import KINDS
 from paceline.machines.choice.measurement import NOISE
-from paceline.machines.choice.ways import WHOLE_PASSES, Profile, Way
+from paceline.machines.choice.ways import WHOLE_PASSES, Prediction, Profile, Way
+from paceline.split.sharing.memory import MARGINS
 
 MAX_SUM_S = 2.0
 """If the gradients need longer on the link, a pipeline may well win, and trials cost less than steps without one."""
+
+MIN_PIPELINE_GAIN = 0.15
+"""Before its trials, a pipeline counts as perfectly balanced, so it must promise this much more than another way."""
 
 SURE_PASSES = 3
 SURE_S = 60.0
@@ -65,6 +71,13 @@ def timed(outline: Profile, by_rank: Sequence[Sequence[PassTime]]) -> Profile | 
 
 def _used_machines(profile: Profile) -> int:
     return len(prediction.candidates(profile)[0].way.ranks)
+
+
+def worth_trials(ranked: list[Prediction]) -> list[Prediction]:
+    """Leave out of an outline's ranking the pipelines that promise too little for the steps that their trials take."""
+    others_s = [each.step_s for each in ranked if each.load <= MARGINS[0] and not KINDS[each.way.kind].has_stages]
+    limit_s = (1 - MIN_PIPELINE_GAIN) * min(others_s, default=math.inf)
+    return [each for each in ranked if each.step_s < limit_s or not KINDS[each.way.kind].has_stages]
 
 
 def add_trials(outline: Profile, tried: Profile) -> None:
