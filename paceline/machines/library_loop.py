@@ -32,6 +32,10 @@ class MachinesLoop(SplitLoop):
         if self._context.model is not None:
             self._stepper.take_batches(count, batches)
 
+    def show_batches(self, preview: Callable[[int], Any]) -> None:
+        if self._context.model is not None:
+            self._stepper.split.shared.preview = preview
+
     def take_pass(self, batch: Any) -> LibraryPass | None:
         return None if self._context.model is None else self._stepper.take_pass(batch)
 

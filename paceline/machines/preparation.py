@@ -20,6 +20,9 @@ from paceline.split.link_mesh import LinkMesh
 from paceline.split.loop.in_flight_batches import SplitInFlightBatches
 from paceline.split.loop.preparation import SplitPreparation
 from paceline.train.data.batch_sources import BatchSource
+from paceline.train.data.dispatched_source import DispatchedSource
+from paceline.train.data.prepared_loader import PreparedLoader
+from paceline.train.data.preview import BatchPreview
 from paceline.train.device import warn_of_shared_device
 
 
@@ -38,6 +41,15 @@ class MachinesPreparation(SplitPreparation):
             source.draws.is_enabled = True
             source.draws.share_states = in_flight.share_random_states
         return source
+
+    def _wrap_loader(self, source: BatchSource) -> PreparedLoader:
+        wrapped = super()._wrap_loader(source)
+        epochs = self._context.loader
+        if self._context.job.is_pooled and isinstance(source, DispatchedSource) and epochs is not None:
+            preview = BatchPreview(self._loader)
+            epochs.observers.append(functools.partial(preview.on_batch, indices_after=source.indices_after))
+            self._stepper.split.shared.preview = preview
+        return wrapped
 
     def _compare_setups(self, setup: m.Setup) -> None:
         context = self._context

@@ -76,6 +76,8 @@ class MachinesStepper(SplitStepper):
     def take_batches(self, count: int, batches: Sequence[Any]) -> None:
         """Take the number of passes in a library's steps, and plan who computes the `batches` if a step begins now."""
         self.split.shared.gradients.expected_passes = count
+        if batches:
+            self.split.shared.step_batches = batches
         if self.split.adaptive is not None:
             self.split.adaptive.expect_passes(count, [size_of(batch) for batch in batches])
 

@@ -134,6 +134,7 @@ class LinkMesh(RankMesh):
         machines: The machine number of each rank.
         listeners: By topic, a function that takes each message and its machine at once, in the links' thread.
         waits: The number of control operations in which this rank needed another rank's value.
+        gathers: The number of those in which it needed every rank's.
         waited_s: The time that this rank has waited for messages.
         on_leaving: Receives the numbers of the machines that leave. On those machines, it must not return.
         meetings: Finds out whether a use of the model is a solo call.
@@ -165,6 +166,7 @@ class LinkMesh(RankMesh):
         self.machines = list(range(self.size))
         self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
         self.waits = 0
+        self.gathers = 0
         self.waited_s = 0.0
         self.on_leaving: Callable[[list[int]], object] = lambda _: None
         self.meetings = MachineMeetings(self)
@@ -441,6 +443,7 @@ class LinkMesh(RankMesh):
         self._advance_operations(lambda: operations.start(name, own, sources, program_line()))
         if any(source != self.rank for source in sources):
             self.waits += 1
+        self.gathers += len(sources) == self.size
         self.wait(lambda: len(operations.values) == len(sources))
         return [operations.values[source] for source in sources]
 

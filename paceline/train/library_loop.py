@@ -116,6 +116,9 @@ class LibraryLoop:
     def expect_passes(self, count: int, batches: Sequence[Any] = ()) -> None:
         """Say how many backward passes a step has, with their `batches` if it begins now. This only saves time."""
 
+    def show_batches(self, preview: Callable[[int], Any]) -> None:
+        """Offer a function that returns the batch so many after the current one, or None. This only saves time."""
+
     def take_pass(self, batch: Any) -> Turn | None:
         """Offer a batch whose forward and backward pass one of a worker's machines may run alone.
 

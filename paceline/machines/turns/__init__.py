@@ -6,6 +6,7 @@ A pass is the script's own call on its own batch, so nothing is inferred about t
 2. `black_box.py` is the usual step of Trainer and Lightning, in which a machine skips the others' batches.
 3. `passes.py` is the careful path. It runs a pass, gives the other machines its output and its effects, and queues
    its backward pass. `replay.py` repeats such a pass on every machine for `torch.autograd.grad`.
-   `delay_audit.py` checks that the queue changes no gradient.
+   `delay_audit.py` checks that the queue changes no gradient. `model_watch.py` keeps its comparisons of a large model
+   cheap, and `early_forward.py` overlaps the forward passes if `habits.py` sees the script wait for them.
 4. `evaluation.py` shares the batches of an evaluation.
 """

@@ -8,9 +8,10 @@ import contextlib
 import copy
 import functools
 import itertools
+import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Hashable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -25,12 +26,16 @@ from paceline.machines.turns.black_box import (
     python_random_states,
 )
 from paceline.machines.turns.delay_audit import DelayAudit
+from paceline.machines.turns.early_forward import Guesser, are_equal
+from paceline.machines.turns.habits import Habit
+from paceline.machines.turns.model_watch import ModelWatch
 from paceline.machines.turns.replay import Replay
 from paceline.machines.turns.rotation import Rotation, size_of
 from paceline.model import trees
 from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.model_state import ModelState
+from paceline.model.random_states import torch_preserved
 from paceline.protocol.findings import Precaution
 from paceline.split.sharing import outputs, randomness, script_graph
 from paceline.split.sharing.delays import nodes_of
@@ -44,6 +49,8 @@ from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRun
 from paceline.split.sharing.snapshots import Effects, Snapshot, holds_graph, load_buffers
 from paceline.split.whole.scope import using_shards
 from paceline.utils.torch_private import top_saved_tensors_hooks, version_or_zero
+
+logger = logging.getLogger(__name__)
 
 
 class Report(NamedTuple):
@@ -96,6 +103,7 @@ class Turn:
     Attributes:
         number: Counts the passes of the run.
         before: The model's state before the forward pass.
+        is_quick: Whether `ModelWatch` allows quick comparisons with that state.
         inputs: The shapes of its arguments.
         is_loss: Whether the output is known to be the scalar that will be differentiated.
         size: See `size_of`.
@@ -108,6 +116,7 @@ class Turn:
     number: int
     module: nn.Module
     before: Snapshot
+    is_quick: bool
     inputs: outputs.Shapes
     history: History
     forecast: Forecast
@@ -125,6 +134,10 @@ class Turn:
         """Whether its backward pass is expected to have no effects, so that only the owner needs to run it."""
         return not self.effects or self.history.has_plain_backward
 
+    def weight_stamps(self) -> list[Any] | None:
+        """Return what changes with every write to a weight, unless `ModelWatch.verify` looks for those."""
+        return None if self.is_quick else self.before.weight_stamps()
+
     def learn(self, report: Report) -> Report:
         if self.number > self.history.number:  # The report of an earlier pass may arrive later.
             self.history.latest = report
@@ -137,6 +150,17 @@ class Turn:
         if report.effects >= Effects.OTHER:
             self.replay.release("it changes attributes, variables or weights")
         return report
+
+
+class EarlyPass(NamedTuple):
+    """A forward pass that this machine has computed on guessed arguments, with all that its result depends on."""
+
+    turn: Turn
+    arguments: Any
+    weight_stamps: list[Any] | None
+    random_state: int
+    output: Any
+    report: Report
 
 
 class _Queue(BackwardQueue):
@@ -162,6 +186,13 @@ class PassesInTurn(WayRunner):
         self.rotation = Rotation([1])
         self.queue = _Queue()
         self.black_box = BlackBox(shared, self.rotation)
+        self._guesser = Guesser(self.rotation)
+        self._watch = ModelWatch(shared)
+        self._early: EarlyPass | None = None
+        self._reads_results = Habit(lambda: shared.deliveries.waits)
+        """Whether the script waits for another machine's result between two passes."""
+        self._needs_owner = Habit(lambda: shared.link_mesh.gathers + shared.deliveries.uses_of_held)
+        """Whether it needs every machine, or a large output's holder, between `backward()` and the next pass."""
         self._shared = shared
         self._mesh = shared.link_mesh
         self._gradients = shared.gradients
@@ -174,14 +205,20 @@ class PassesInTurn(WayRunner):
 
     def deactivate(self) -> None:
         self.black_box.careful = None
+        self._early = None
 
     def begin_step(self, sizes: Sequence[int]) -> None:
         self.rotation.plan(sizes)
 
     def end_passes(self) -> None:
         self.black_box.careful = None
+        self._early = None
         if self.rotation.taken:
             self.rotation.restart()
+            self._guesser.end_step()
+            self._reads_results.end_step()
+            self._needs_owner.end_step()
+            self._watch.end_step()
 
     def forward(self, call: Call) -> Any:
         # A checkpoint around the call, or an input with a graph, needs the gradient on every machine at once.
@@ -231,11 +268,13 @@ class PassesInTurn(WayRunner):
         is_owner = self._mesh.rank == turn.owner
         if is_owner:
             with self._on_exception(turn, lambda: shared.deliveries.send(None)):
-                output, report = yield from self._compute(turn, arguments)
+                output, report = self._take_early(turn, arguments) or (yield from self._compute(turn, arguments))
             shared.deliveries.send(turn.learn(report))
-        elif self._takes_shortcuts and turn.history.is_quiet and (foreseen := turn.forecast.predict(turn.inputs)):
-            return self._go_ahead(turn, handover, *foreseen)
         else:
+            if self._takes_shortcuts and turn.history.is_quiet:
+                yield from self._compute_early(turn, arguments)
+                if foreseen := turn.forecast.predict(turn.inputs):
+                    return self._go_ahead(turn, handover, *foreseen)
             output, report = yield from self._follow_owner(turn, arguments)
 
         self._skip_draws(report)
@@ -245,6 +284,68 @@ class PassesInTurn(WayRunner):
             return output
         turn.effects = report.effects
         return handover.build(report.summary, output if is_owner else None)
+
+    def _compute_early(self, current: Turn, arguments: Any) -> Generator[Any, Any]:
+        """Compute this machine's next forward pass while another computes the `current` one. See `early_forward.py`."""
+        shared = self._shared
+        device = self._mesh.device
+        if self._early is not None or not self._reads_results.is_seen or shared.pass_check.is_due():
+            return
+        with self._gradients.overhead():
+            passes_left = self._gradients.passes_left - len(shared.open_passes)  # Those include the current one.
+            guess = self._guesser.guess(arguments, self._preview, self._mesh.rank, passes_left)
+        if guess is None:
+            return
+        self._gradients.drain()  # A machine keeps the activations of only one pass.
+        latest = current.history.latest
+        assert latest is not None
+        turn = replace(current, owner=self._mesh.rank)
+        with torch_preserved(device):
+            for skipped in range(guess.distance if latest.has_drawn else 0):  # As `_skip_draws` will do.
+                randomness.skip_ahead(device, shared.steps(), self.rotation.taken + skipped)
+            random_state = randomness.fingerprint(device)
+            try:
+                output, report = yield from self._compute(turn, guess.arguments)
+            except Exception:  # If the guess was right, the real call raises it again.
+                logger.debug("an early forward pass has raised", exc_info=True)
+                output = report = None
+                self._guesser.on_outcome(was_right=False)
+        with using_shards():
+            has_effects = not turn.before.is_current if report is None else report.effects
+            weight_stamps = turn.weight_stamps()
+        if has_effects:
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
+        if report is not None:
+            self._early = EarlyPass(turn, guess.arguments, weight_stamps, random_state, output, report)
+
+    def _preview(self, distance: int) -> Any:
+        """Return a coming batch: from those that a library has read for this step, or else from the loader."""
+        window = self._shared.step_batches
+        if not window:
+            return self._shared.preview(distance)
+        index = self.rotation.taken - 1 + distance
+        return window[index] if index < len(window) else None
+
+    def _take_early(self, turn: Turn, arguments: Any) -> tuple[Any, Report] | None:
+        """Return the output and the report of the early pass, if computing this one now would give the same."""
+        early = self._early
+        if early is None:
+            return None
+        self._early = None
+        with self._gradients.overhead(), using_shards():
+            is_same = (
+                early.turn.history is turn.history  # The module, the signature and autocast are the same.
+                and early.turn.before is turn.before
+                and early.weight_stamps == turn.weight_stamps()
+                and (not early.report.has_drawn or early.random_state == randomness.fingerprint(self._mesh.device))
+                and are_equal(early.arguments, arguments)
+            )
+        self._guesser.on_outcome(was_right=is_same)
+        if not is_same:
+            return None
+        turn.tensors = early.turn.tensors
+        turn.may_queue &= early.turn.may_queue
+        return early.output, early.report
 
     def _follow_owner(self, turn: Turn, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
         """Wait for the owner's report, and take over the effects of its pass, if need be by repeating that."""
@@ -309,6 +410,10 @@ class PassesInTurn(WayRunner):
         module = called or self._shared.model
         size = size_of(arguments)
         owner = self.rotation.take(size)
+        self._guesser.on_pass(owner)
+        self._needs_owner.end_stretch()
+        self._reads_results.end_stretch()
+        self._reads_results.begin_stretch()
         mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
         kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
         history = self._histories[kind]
@@ -317,14 +422,13 @@ class PassesInTurn(WayRunner):
             self._gradients.before_forward()
             if computes:
                 self._gradients.drain()
-            # A library's loss has one form, so a machine that skips it looks for the script's changes once in a step.
-            is_skipped = called is None and not computes and self.rotation.taken > 1
-            before = (is_skipped and shared.snapshots.get(module)) or shared.snapshots.current(module)
+            before, is_quick = self._watch.before_pass(module, may_be_quick=self._takes_shortcuts and history.is_quiet)
         turn = Turn(
             owner=owner,
             number=next(self._numbers),
             module=module,
             before=before,
+            is_quick=is_quick,
             inputs=outputs.shapes_of(arguments),
             history=history,
             forecast=shared.forecasts.of(kind, called, before),
@@ -358,10 +462,12 @@ class PassesInTurn(WayRunner):
         turn.may_queue &= latest is not None and latest.effects < Effects.OTHER
         if turn.may_queue:
             arguments = trees.map_tensors(Tensor.clone, arguments)
+        if turn.is_quick:
+            self._watch.trust(turn.module)
         observer = turn.forecast.observer()
         kept_graphs = turn.history.kept_graphs
         with using_shards(), self._gradients.timed():
-            before = _Surroundings(turn.before, arguments)
+            before = _Surroundings(turn, arguments)
             with (
                 shared.interceptor.computing(),
                 randomness.undone_draws(self._mesh.device) as has_drawn,
@@ -371,7 +477,7 @@ class PassesInTurn(WayRunner):
             ):
                 box = yield arguments
             turn.may_queue &= not kept_graphs.has_hooks
-            effects, buffers = turn.before.effects()
+            effects, buffers = turn.before.effects(turn.is_quick)
             effects = max(effects, before.effects(given))
         with self._gradients.overhead():
             if effects < Effects.GRAPH and kept_graphs.is_any_kept(box):
@@ -392,6 +498,7 @@ class PassesInTurn(WayRunner):
         shared = self._shared
         gradients = self._gradients
         self._mesh.check_in("a backward pass")
+        self._needs_owner.begin_stretch()
         shared.loss_record.add(given[index] for index in sorted(given))
         if turn.batch is not None:
             turn.batch.on_backward(gradients.has_common_gradients)
@@ -420,11 +527,16 @@ class PassesInTurn(WayRunner):
                 return
             gradients.drain()
             may_wait &= turn.may_queue and not (is_repeated or keeps_graph) and turn.history.audit.allows_delays
-            delay = self._find_delay(turn, tensors) if may_wait else None
+            delay = self._find_delay(turn, tensors) if may_wait and self._is_worth_queueing(turn) else None
             if delay is None:
                 self._task(turn, tensors, given, keeps_graph)(None)
             else:
                 self._enqueue(turn, tensors, given, delay, replay)
+
+    def _is_worth_queueing(self, turn: Turn) -> bool:
+        """Examining a large model's graph takes a fifth of a pass's time, which pays only if others would wait."""
+        hands_out_batches = self._mesh.is_leader and self.rotation.is_awaited(0)
+        return not turn.before.is_large or self._needs_owner.is_seen or hands_out_batches
 
     def _task(
         self, turn: Turn, tensors: list[Tensor], given: dict[int, Tensor], keeps_graph: bool = False
@@ -438,6 +550,8 @@ class PassesInTurn(WayRunner):
         def task(delay: Delay | None) -> None:
             with gradients.queued_task(number, delay, is_last and gradients.passes_left >= 0):
                 self._differentiate(turn, roots, [*given.values()], keeps_graph)
+            if is_last:  # The gradients are on their way meanwhile.
+                self._watch.verify()
 
         return task
 
@@ -461,7 +575,12 @@ class PassesInTurn(WayRunner):
     def _differentiate(self, turn: Turn, roots: list[Tensor], values: list[Tensor], keeps_graph: bool) -> None:
         shared = self._shared
         device = self._mesh.device
-        before = shared.snapshots.current(turn.module)
+        is_quick = turn.is_quick and self._watch.covers(turn.module, turn.before) and turn.before.has_same_own_state
+        if is_quick:
+            self._watch.trust(turn.module)
+        else:
+            self._watch.verify()
+        before = turn.before if is_quick else shared.snapshots.current(turn.module)
         with (
             shared.interceptor.computing(),
             randomness.preserved(device),
@@ -469,7 +588,7 @@ class PassesInTurn(WayRunner):
             self._timing(turn, turn.size),
         ):
             script_graph.differentiate(roots, values, keeps_graph)
-        is_plain = before.is_current
+        is_plain = before.has_same_own_state if is_quick else before.is_current
         if not is_plain and turn.has_plain_backward:
             self._mesh.on_wrong_step(LATE_EFFECTS.format("backward"), LATE_EFFECTS_FIX)
         elif turn.effects:
@@ -484,8 +603,8 @@ def _boxing(function: Callable[..., Any]) -> Callable[..., list[Any]]:
 class _Surroundings:
     """What a pass may change outside the model's own state: weights, its arguments, and Python's random generators."""
 
-    def __init__(self, snapshot: Snapshot, arguments: Any) -> None:
-        self._snapshot = snapshot
+    def __init__(self, turn: Turn, arguments: Any) -> None:
+        self._turn = turn
         self._arguments = arguments
         self._containers = ModelState(nn.Module(), [*arguments[0], *arguments[1].values()])
         self._marks = self._read_marks()
@@ -493,7 +612,7 @@ class _Surroundings:
     def _read_marks(self) -> list[Any]:
         tensors = [each for each in trees.walk(self._arguments, enters_objects=True) if isinstance(each, Tensor)]
         versions = [version_or_zero(each) for each in tensors]
-        return [versions, self._snapshot.weight_stamps(), python_random_states()]
+        return [versions, self._turn.weight_stamps(), python_random_states()]
 
     def effects(self, originals: Any) -> Effects:
         """Return the effects. Writes to copies of the arguments are passed on to the `originals`."""

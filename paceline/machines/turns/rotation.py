@@ -86,6 +86,19 @@ class Rotation:
             loads[chosen] += mean_size
         return False
 
+    def is_awaited(self, rank: int) -> bool:
+        """Return whether another rank will be free well before `rank`, and has yet to get its next batch.
+
+        >>> rotation = Rotation([1, 1])
+        >>> [(rotation.take(size), rotation.is_awaited(0)) for size in (10, 10, 10, 14)]
+        [(1, False), (0, False), (1, False), (0, True)]
+        """
+        if self._planned_ranks or not self.taken:
+            return False
+        end_times = [load / share for load, share in zip(self._loads, self.shares, strict=True)]
+        pass_time = sum(self._loads) / self.taken / self.shares[rank]
+        return end_times[rank] - min(end_times) > pass_time / 4
+
     def _first_free_rank(self, loads: Sequence[float], size: float) -> int:
         """Return the rank that could start a pass of this `size` first."""
         start_times = [load / share for load, share in zip(loads, self.shares, strict=True)]

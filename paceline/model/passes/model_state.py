@@ -10,7 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, zip_longest
 from types import CellType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -85,8 +85,6 @@ class ModelState:
         self._writers: list[Callable[[Any], object]] = []
         """For each of those variables, a function that assigns to it."""
         self._generators: list[tuple[Any, Any]] = []
-        self._flat: tuple[list[Any], list[Any], list[int]] | None = None
-        """Live views of the containers, the items that they should have, and their lengths."""
         self._comparison: tuple[ValueComparison, list[tuple[Any, Any]]] | None = None
         self._namespaces: dict[type | ModuleType, set[str]] = {}
         """The script's classes and Python modules that the search has met, with the members that it has kept."""
@@ -191,26 +189,43 @@ class ModelState:
                 value[...] = copied
         self._load({})
 
-    def changed_values(self) -> list[Any]:
-        """Return what attributes, containers and variables have received since, or [None] if they only lost items."""
+    def changed_values(self, is_quick: bool = False) -> list[Any]:
+        """Return what attributes, containers and variables have received since, or [None] if they only lost items.
+
+        Args:
+            is_quick: Leave out what `have_layers_changed` covers.
+        """
         found = [now for _, read, value in self._variables if not _is_same(now := read(), value)]
         found += [each for each, state in self._generators if generator_state(each) != state]
-        if self._flat is None:  # A large model has thousands of containers, and each pass compares them.
-            live: list[Any] = [_items(each) for each, _ in self._containers]
-            saved = [_items(each) for _, each in self._containers]
-            self._flat = live, list(chain.from_iterable(saved)), [len(each) for _, each in self._containers]
-        live, items, lengths = self._flat
-        found += [item for container in filter(None, self._empty) for item in _items(container)]
-        if list(map(len, live)) == lengths and all(map(operator.is_, chain.from_iterable(live), items)):
-            return found
-        for container, before in self._containers:
-            if not _has_items(container, before):
-                pairs = zip_longest(_items(container), _items(before))
-                received = [now for now, then in pairs if not _is_same(now, then)]
-                found += received if received or len(container) == len(before) else [None]
-        if not found:  # The items are equal but not identical. Let the next call take the fast path again.
-            self._flat = live, list(chain.from_iterable(live)), lengths
-        return found
+        found += self._parts.others.changed_values()
+        return found if is_quick else found + self._parts.layers.changed_values()
+
+    def have_layers_changed(self) -> bool:
+        """Return whether an attribute, hook or submodule of a library's layer has. Those are most of a large model."""
+        return bool(self._parts.layers.changed_values())
+
+    def count_items(self) -> int:
+        """Return the number of items that `changed_values` compares."""
+        return sum(len(saved) for _, saved in self._containers)
+
+    def holds(self, kind: type) -> bool:
+        """Return whether an attribute, a variable or an item of a short container is of this type."""
+        short = (_items(saved) for _, saved in self._containers if len(saved) <= MAX_ITEMS)
+        values = chain(*short, (value for *_, value in self._variables))
+        return any(isinstance(each, kind) for each in values)
+
+    @functools.cached_property
+    def _parts(self) -> _Parts:
+        layers = [each for each in self.modules[1:] if not is_script(type(each).__module__)]
+        of_layers = {id(vars(each)) for each in layers}
+        for layer in layers:
+            of_layers.update(map(id, self._attributes[id(layer)].values()))
+
+        def select(are_of_layers: bool) -> _Containers:
+            pairs = [pair for pair in self._containers if (id(pair[0]) in of_layers) == are_of_layers]
+            return _Containers(pairs, [each for each in self._empty if (id(each) in of_layers) == are_of_layers])
+
+        return _Parts(layers=select(True), others=select(False))
 
     def written(self) -> list[Any]:
         """Return the copied buffers, tensors and arrays whose values have changed in place."""
@@ -397,6 +412,38 @@ class ModelState:
                 self._variables.append((name, functools.partial(getattr, cell, "cell_contents", None), values[-1]))
                 self._writers.append(functools.partial(setattr, cell, "cell_contents"))
         return values
+
+
+class _Containers:
+    """Compares containers with their shallow copies. A large model has thousands, so the usual case loops in C."""
+
+    def __init__(self, pairs: list[tuple[Any, Any]], empty: list[Any]) -> None:
+        self._pairs = pairs
+        self._empty = empty
+        self._live: list[Any] = [_items(container) for container, _ in pairs]
+        self._lengths = [len(saved) for _, saved in pairs]
+        self._items = [item for _, saved in pairs for item in _items(saved)]
+
+    def changed_values(self) -> list[Any]:
+        found = [item for container in filter(None, self._empty) for item in _items(container)]
+        has_lengths = list(map(len, self._live)) == self._lengths
+        if has_lengths and all(map(operator.is_, chain.from_iterable(self._live), self._items)):
+            return found
+        for container, before in self._pairs:
+            if not _has_items(container, before):
+                pairs = zip_longest(_items(container), _items(before))
+                received = [now for now, then in pairs if not _is_same(now, then)]
+                found += received if received or len(container) == len(before) else [None]
+        if not found:  # The items are equal but not identical. Let the next call take the fast path again.
+            self._items = list(chain.from_iterable(self._live))
+        return found
+
+
+class _Parts(NamedTuple):
+    """A state's containers: those of libraries' layers, and the rest."""
+
+    layers: _Containers
+    others: _Containers
 
 
 def overwrite(tensor: Tensor, values: Tensor) -> None:

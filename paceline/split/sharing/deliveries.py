@@ -59,6 +59,7 @@ class Deliveries:
         fetched_s: The time that this has taken.
         joined: The number and the bytes of the tensors that the model's own code has fetched.
         waits: How often the script has needed a message before it went on to the next pass.
+        uses_of_held: How often it has computed with a large output, or fetched one.
     """
 
     def __init__(self, channel: LinkChannel, has_one_sender: Callable[[], bool]) -> None:
@@ -66,6 +67,7 @@ class Deliveries:
         self.channel = channel
         self.fetched_bytes = 0
         self.waits = 0
+        self.uses_of_held = 0
         self.fetched_s = 0.0
         self.joined = (0, 0)
         self._expected = defaultdict[int, deque[Delivery]](deque)
@@ -134,6 +136,7 @@ class Deliveries:
             if mesh.machines != machines:
                 _left()
             mesh.check_in("reading an output of the model")
+            self.uses_of_held += 1
             began_s = time.perf_counter()
             values = collect()
             if not is_read():
@@ -168,6 +171,7 @@ class _Holder:
 
     def share(self, like: Tensor, own: Tensor | None) -> Values:
         deliveries = self._deliveries
+        deliveries.uses_of_held += 1
         channel = self._deliveries.channel
         if channel.mesh.machines != self._machines:  # Some have left, and the values exist if the holder has stayed.
             return Values(lambda: own) if own is not None else deliveries.fetched(_left)

@@ -107,6 +107,8 @@ class SharedModel:
         audit_budget: The time of the trials and audits.
         pass_check: Compares the machines' passes, and `loss_record` has what their losses are compared by.
         route: Gets each call, and the function that shares it. It may compute the call on this rank instead.
+        preview: Returns the loader's batch that comes so many after the current one, or None if that is not known.
+        step_batches: The batches of this step, if a library has read them ahead.
         has_room: Returns whether this rank has memory to spare for an audit.
     """
 
@@ -146,6 +148,8 @@ class SharedModel:
         self.audit_budget = Budget(mesh)
         self.pass_check = PassCheck()
         self.loss_record = self.channel.loss_record
+        self.preview: Callable[[int], Any] = lambda _: None
+        self.step_batches: Sequence[Any] = ()
         self.has_room: Callable[[], bool] = lambda: True
         self.route: Callable[[Call, Callable[[], Any]], Any] = lambda _, share: share()
         if isinstance(self.channel, LinkChannel):
@@ -245,6 +249,7 @@ class SharedModel:
         """Make the gradients complete, and bitwise identical on all their holders. A second call does nothing."""
         self.gradients.finish()
         self.stage_graphs.clear()
+        self.step_batches = ()
         if isinstance(self.channel, LinkChannel):
             self.deliveries.receive_all()
 

@@ -4,6 +4,7 @@ import contextlib
 import enum
 import functools
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -31,6 +32,9 @@ from paceline.utils.torch_private import (
 MAX_COMPARED_ELEMENTS = 2**22
 """A larger buffer, such as a quantized weight, is watched only by its version counter."""
 
+MAX_SMALL_MODULES = 200
+"""Comparing so many modules with a snapshot takes about a millisecond."""
+
 FOLLOWED_PACKAGES = frozenset({"torch", "paceline", "accelerate", "peft", "transformers"})
 """Their hooks keep what they see in the model or in its output."""
 
@@ -53,16 +57,54 @@ class Snapshot:
     def __init__(self, module: nn.Module) -> None:
         self._state = ModelState(module, ()).copy_values(max_elements=MAX_COMPARED_ELEMENTS)
         self._module = module
+        self._attributes = [vars(each) for each in self._state.modules if "training" in vars(each)]
+        self._modes = self._read_modes()
         self._buffers = {name: (each, version_or_zero(each)) for name, each in module.named_buffers()}
         self._parameters = [
             dict.values(own_parameters(each)) for each in self._state.modules if isinstance(own_parameters(each), dict)
         ]
 
     @property
+    def is_large(self) -> bool:
+        """Whether `is_current` takes so long that `seems_current` is worth its later `have_layers_changed`."""
+        return len(self._state.modules) > MAX_SMALL_MODULES
+
+    @property
     def is_current(self) -> bool:
         """Whether nothing has changed. It waits at most once for each device."""
+        return self._has_same_buffers() and not self._state.changed_values()
+
+    @property
+    def seems_current(self) -> bool:
+        """Like `is_current`, but of the libraries' layers it looks only at the buffers and the training modes."""
+        return self._read_modes() == self._modes and self.has_same_own_state
+
+    @property
+    def has_same_own_state(self) -> bool:
+        """Like `seems_current`, without the training modes."""
+        return self._has_same_buffers() and not self._state.changed_values(is_quick=True)
+
+    def have_layers_changed(self) -> bool:
+        """Return whether something has changed that `seems_current` does not look at."""
+        modes = self._read_modes()
+        if modes == self._modes:
+            return self._state.have_layers_changed()
+        self._write_modes(self._modes)
+        try:
+            return self._state.have_layers_changed()
+        finally:
+            self._write_modes(modes)
+
+    def _has_same_buffers(self) -> bool:
         has_versions = all(version_or_zero(each) == version for each, version in self._buffers.values())
-        return has_versions and not self._state.changed_values() and not self._state.is_written()
+        return has_versions and not self._state.is_written()
+
+    def _read_modes(self) -> list[bool]:
+        return list(map(itemgetter("training"), self._attributes))
+
+    def _write_modes(self, modes: list[bool]) -> None:
+        for attributes, mode in zip(self._attributes, modes, strict=True):
+            attributes["training"] = mode
 
     @functools.cached_property
     def _has_unfollowed_hooks(self) -> bool:
@@ -90,11 +132,11 @@ class Snapshot:
             *((version_of(each.values), each.writes) for each in aliases if each is not None),
         ]
 
-    def effects(self) -> tuple[Effects, dict[str, Tensor]]:
-        """Return what has changed since the snapshot, and the buffers among that."""
+    def effects(self, is_quick: bool = False) -> tuple[Effects, dict[str, Tensor]]:
+        """Return what has changed since the snapshot, and the buffers among that. `is_quick` trusts `seems_current`."""
         if self._has_unfollowed_hooks or _has_global_hooks() or _has_foreign_hook(global_backward_hooks):
             return Effects.GRAPH, {}
-        if self.is_current:
+        if self.seems_current if is_quick else self.is_current:
             return Effects.NONE, {}
         changed = [*self._state.changed_values(), *self._state.written()]
         changed += [each for each, version in self._buffers.values() if version_or_zero(each) != version]

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ class ScriptHook:
     def __init__(self, hook: Callable[[Tensor], Any]) -> None:
         self.hook = hook
         self.is_postponed = False
+        _script_hooks.add(self)
 
     def __call__(self, tensor: Tensor) -> Any:
         return None if self.is_postponed else self.hook(tensor)
@@ -31,6 +33,10 @@ class ScriptHook:
             return None if self.is_postponed else hook(tensor)
 
         return unless_postponed
+
+
+_script_hooks = weakref.WeakSet[ScriptHook]()
+"""All that exist. Most scripts have none, which saves a search of the parameters in each pass."""
 
 
 class _Hooked(NamedTuple):
@@ -112,6 +118,8 @@ class PostponedHooks:
 
 def has_script_hooks(parameters: Iterable[Tensor]) -> bool:
     """Return whether the script has a gradient hook on a parameter. Every pass asks, so the loops run in C."""
+    if not _script_hooks:
+        return False
     tables = filter(None, chain.from_iterable(map(get_tensor_hooks, parameters)))
     return ScriptHook in map(type, chain.from_iterable(each.values() for each in tables))
 

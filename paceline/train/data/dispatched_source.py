@@ -61,6 +61,9 @@ class DispatchedSource(BatchSource):
         self._granted: list[Ranges] = []
         self._replayed: list[Ranges] = []
         self._was_drawn = self._is_ignored = False
+        self._starts: dict[int, int] = {}
+        """By grant, where each batch that the loop has yet to receive starts in the order."""
+        self._latest_start: int | None = None
         self._must_shuffle_again = False
         self.sampler_state = SamplerState(sampling.sampler, inner.dataset)
 
@@ -128,6 +131,7 @@ class DispatchedSource(BatchSource):
                 self.on_sampler_ignored()
             return None, None
         grant, examples, assigned = self._prefetched.popleft()
+        self._latest_start = self._starts.pop(grant, None)
         self._reached = max(self._reached, assigned)  # The count falls when a worker returns batches.
         return grant, examples
 
@@ -152,7 +156,14 @@ class DispatchedSource(BatchSource):
     def pop_unread_grants(self) -> tuple[int, ...]:
         grants = tuple(grant for grant, *_ in self._prefetched)
         self._prefetched.clear()
+        self._starts.clear()
         return grants
+
+    def indices_after(self, distance: int) -> Sequence[Any]:
+        """Return the indices that an only worker will get `distance` batches after its latest one, if there are any."""
+        if self._latest_start is None:
+            return ()
+        return self._sampling.batch_at(self._order, self._latest_start + distance * self._sampling.batch)
 
     def add_reassigned(self, granted: m.Batch) -> None:
         self._reassigned = granted
@@ -179,6 +190,7 @@ class DispatchedSource(BatchSource):
             items, is_filler = self._items(granted.ranges)
             self.speed = granted.speed
             count = len(items) if isinstance(items, list | tuple) else None
+            self._starts[granted.grant] = granted.ranges[0][0] if granted.ranges else len(self._order)
             self._prefetched.append((granted.grant, 0 if is_filler else count, granted.assigned))
             yield items
 

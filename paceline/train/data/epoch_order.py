@@ -111,6 +111,11 @@ class Sampling:
         starts = range(0, self.batch_count(len(order)) * self.batch, self.batch)
         return [list(order[start : start + self.batch]) for start in starts]
 
+    def batch_at(self, order: Sequence[Any], start: int) -> Sequence[Any]:
+        """Return the indices of the batch that begins at this item of `order`. After the last batch, there are none."""
+        items = order[start : start + self.batch]
+        return items[0] if self.yields_batches and len(items) else items
+
     def isolated(self) -> Sampling:
         """Return a copy that does not advance the sampler's random state."""
         return dataclasses.replace(self, sampler=_copy_sampler(self.sampler))

@@ -29,6 +29,7 @@ from paceline.train.data.epoch_draws import EpochDraws
 from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
+from paceline.train.data.preview import BatchPreview
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 from paceline.train.resume.sampler_state import SamplerState
@@ -124,9 +125,13 @@ class ShardReader(LoaderWrapper):
         """How a listed loader forms its batches. It is None for a stream."""
         self._global_batch = world
         """The items in a global batch. They are whole batches for a stream or a custom batch sampler."""
+        self._order: Sequence[Any] = ()
+        """A listed loader's items in this epoch."""
+        self._preview: BatchPreview | None = None
 
         sampling = listed_sampling(loader)
         if sampling is not None:
+            self._preview = BatchPreview(loader) if job.is_pooled else None
             # A copy of the loader takes its indices from `_indices` in place of its sampler.
             self._loader = drawing_from(loader, sampling, self._indices)
             self._sampling = sampling
@@ -182,6 +187,9 @@ class ShardReader(LoaderWrapper):
                 number=number,
             )
             self.pending.append(info)
+            if self._preview is not None:
+                self._preview.on_batch(batch, functools.partial(self._indices_after, number))
+                self._lockstep.loop.show_batches(self._preview)
             yield batch
         # A loop that reads ahead may train on this pass's last batches after it has opened the next pass. One that has
         # taken up none of them, as in `list(loader)`, has only looked at the data.
@@ -262,6 +270,7 @@ class ShardReader(LoaderWrapper):
         size = self._global_batch
         # In a resumed run, `shuffling` gives the sampler the state that it had at the saved run's shuffle.
         order = self.sampler_state.shuffling(self.epoch, functools.partial(self._shuffle, sampling))
+        self._order = order
         self._check_same_on_all_workers("order of examples", digest(order))
         end = len(order) - len(order) % size if sampling.drop_last else len(order)
         starts = range(0, end, size)
@@ -279,6 +288,11 @@ class ShardReader(LoaderWrapper):
             else:  # This worker gets a filler.
                 self._example_counts.append(0)
                 yield batches[0]
+
+    def _indices_after(self, number: int, distance: int) -> Sequence[Any]:
+        """Return the indices of the only worker's batch that comes `distance` after the epoch's batch `number`."""
+        assert self._sampling is not None
+        return self._sampling.batch_at(self._order, (number - 1 + distance) * self._global_batch)
 
     def _shuffle(self, sampling: Sampling) -> Sequence[Any]:
         """Return all items of this epoch, in the order of the script's sampler."""
