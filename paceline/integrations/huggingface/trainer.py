@@ -336,7 +336,8 @@ class DistributedTrainer(TrainerResume):
         turn = self._offer_batch(model, inputs)
         with self._deferred.of_batch("train", inputs, self._lockstep.batch.examples):
             if turn is None:
-                loss = compute()
+                with self._sparing_train_call(model):
+                    loss = compute()
             elif turn.is_mine:
                 loss = self._compute_own_turn(turn, model, compute)
             else:
@@ -364,9 +365,17 @@ class DistributedTrainer(TrainerResume):
         if not model.training:
             model.train()
         turn = self._lockstep.loop.take_pass(inputs)
-        if turn is None:
+        if turn is None and not self._losses.is_in_step:
             self._mode = None  # The model may have changed, so its modules must be listed anew.
         return turn
+
+    def _sparing_train_call(self, model: Any) -> contextlib.AbstractContextManager[None]:
+        """Let `model.train()` walk the model only for a step's first batch, as every machine gets all batches here."""
+        is_first_batch = not self._losses.is_in_step
+        if is_first_batch or not self._is_only_worker or not has_library_steps(self):
+            return contextlib.nullcontext()
+        self._mode = self._mode or TrainingMode(model)
+        return self._mode.sparing_next_call()
 
     def _compute_own_turn(self, turn: Any, model: Any, compute: Callable[[], Any]) -> Any:
         """Compute a batch for all machines, and send them its loss."""

@@ -140,10 +140,10 @@ def has_library_loss(trainer: Any) -> bool:
 
 
 def has_library_steps(trainer: Any) -> bool:
-    """Return whether the code around the loss is the libraries' own too, so that a machine may skip a batch."""
+    """Return whether the code around the loss is the libraries' own."""
     methods = [getattr(trainer, name) for name in STEP_HELPERS if hasattr(trainer, name)]
     packages = {getattr(each, "__module__", "").partition(".")[0] for each in (*methods, trainer.accelerator.backward)}
-    return has_library_loss(trainer) and packages <= {"transformers", "trl", "paceline"}
+    return packages <= {"transformers", "trl", "paceline"}
 
 
 def _counts_of(trainer: Any) -> Callable[[Mapping[str, Any]], dict[str, Any]] | None:
