@@ -54,9 +54,10 @@ class MachineLinks:
     """Delivers messages between this machine and its peers, in order and exactly once.
 
     Set the callbacks, call `start`, and finally `close`. A thread runs the event `loop`, which reads the sockets, makes
-    the callbacks and sends heartbeats, so all that goes on while the script computes. Other threads change the streams
-    and links only through `loop.call`, which takes the loop's lock, or through `loop.call_soon`. Dialling blocks, so
-    each attempt has a thread of its own. A `peer` is another machine's rank in the roster, or `SERVER`.
+    the callbacks and sends heartbeats, so all that goes on while the script computes. Apart from `post`, other threads
+    change the streams and links only through `loop.call`, which takes the loop's lock, or through `loop.call_soon`.
+    Dialling blocks, so each attempt has a thread of its own. A `peer` is another machine's rank in the roster, or
+    `SERVER`.
 
     Args:
         job: The run's settings.
@@ -90,7 +91,7 @@ class MachineLinks:
         self.is_offline = False
         saves_checkpoints = any(job.saves)
         self.refused_s = math.inf if saves_checkpoints else REFUSED_S
-        self.loop = transport.EventLoop()
+        self.loop = transport.EventLoop(spins=False)  # Polling would take the core and the GIL from the script.
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
 
@@ -116,8 +117,11 @@ class MachineLinks:
         """The direct links to each peer, oldest first. There can be several, because both ends dial."""
         self._backlogged: set[Link] = set()
         """The direct links whose stream holds back segments until they have drained."""
-        self._unreported_bytes = 0
-        """The bytes posted to other machines since `_report_traffic`."""
+        self._push_lock = threading.Lock()
+        """Keeps posted messages whole. The loop's lock would make a sender wait while earlier ones are encrypted."""
+        self._posted_bytes = 0
+        """The bytes posted to other machines."""
+        self._reported_bytes = 0
         self._last_tick_s = time.monotonic()
         self._paused_since_s: float | None = None
         """When server 0 reported that the run waits for a disconnected machine, or None if it does not."""
@@ -152,7 +156,15 @@ class MachineLinks:
 
     def post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
         """Queue a message for a machine or for `SERVER`. Any thread may call this. The payload must never change."""
-        self.loop.call(self._post, peer, topic, payload)
+        with self._push_lock:
+            self.streams[peer].push(topic, payload)
+            if peer != m.SERVER:
+                self._posted_bytes += len(payload)
+        if len(payload) > SEGMENT_BYTES:
+            # The loop's thread encrypts and sends a large message, so that the caller can go on computing.
+            self.loop.call_soon(self._flush, peer)
+        else:
+            self.loop.call_without_waiting(self._flush, peer)
 
     def wait_for_room(self, peer: int) -> None:
         """Wait until `has_room`, or until this machine is leaving."""
@@ -201,20 +213,11 @@ class MachineLinks:
 
     # Sending ----------------------------------------------------------------------------------------------------------
 
-    def _post(self, peer: int, topic: str, payload: bytes | bytearray | memoryview) -> None:
-        self.streams[peer].push(topic, payload)
-        if len(payload) > SEGMENT_BYTES:
-            # The loop's thread encrypts and sends a large message, so that the caller can go on computing.
-            self.loop.call_soon(self._flush, peer)
-        else:
-            self._flush(peer)
-        if peer != m.SERVER:
-            self._unreported_bytes += len(payload)
-
     def _report_traffic(self) -> None:
-        if self._unreported_bytes and self._server is not None:
-            self._server.send(m.MachineTraffic(self._unreported_bytes))
-            self._unreported_bytes = 0
+        unreported_bytes = self._posted_bytes - self._reported_bytes
+        if unreported_bytes and self._server is not None:
+            self._server.send(m.MachineTraffic(unreported_bytes))
+            self._reported_bytes += unreported_bytes
 
     def _route(self, peer: int) -> Link | None:
         """Return the link that carries the segments for `peer`, or None if there is none at the moment."""

@@ -25,8 +25,9 @@ Piece = tuple[str, memoryview, bool]
 class MachineStream:
     """One end of both directions. The driver transmits `outgoing` after every other call.
 
+    One thread may `push` while another makes the remaining calls.
+
     Attributes:
-        queued_bytes: The bytes that the other end has not acknowledged, whether or not they were sent.
         received_parts: The number of segments so far that have not completed their message.
 
     >>> near, far = MachineStream(0, 1), MachineStream(1, 0)
@@ -38,8 +39,9 @@ class MachineStream:
     """
 
     def __init__(self, source: int, target: int) -> None:
-        self.queued_bytes = 0
         self.received_parts = 0
+        self._pushed_bytes = 0
+        self._acknowledged_bytes = 0
         self._source = source
         self._target = target
         self._unsent: deque[Piece] = deque()
@@ -47,6 +49,11 @@ class MachineStream:
         self._acknowledged = self._sent_bytes = self._received = self._owed_bytes = 0
         self._owes_acknowledgement = False
         self._parts: list[memoryview] = []
+
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes that the other end has not acknowledged, whether or not they were sent."""
+        return self._pushed_bytes - self._acknowledged_bytes
 
     @property
     def is_flushed(self) -> bool:
@@ -58,7 +65,7 @@ class MachineStream:
         view = memoryview(payload)
         for start in range(0, len(view) or 1, SEGMENT_BYTES):
             self._unsent.append((topic, view[start : start + SEGMENT_BYTES], start + SEGMENT_BYTES < len(view)))
-        self.queued_bytes += len(view)
+        self._pushed_bytes += len(view)
 
     def acknowledge(self) -> None:
         """Make `outgoing` yield a segment even if there is nothing to send."""
@@ -96,7 +103,7 @@ class MachineStream:
             self._sent_bytes -= size if self._sent else 0
             (self._sent or self._unsent).popleft()
             self._acknowledged += 1
-            self.queued_bytes -= size
+            self._acknowledged_bytes += size
         self._owed_bytes += len(payload)
         if segment.number != self._received:
             return None

@@ -31,7 +31,7 @@ def count_control_messages(links):
         return call
 
     sent, received = Counter(), Counter()
-    links._post, links.on_message = counting(links._post, sent), counting(links.on_message, received)
+    links.post, links.on_message = counting(links.post, sent), counting(links.on_message, received)
     return sent, received
 
 

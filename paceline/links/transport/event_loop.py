@@ -52,7 +52,11 @@ class EventLoop:
     callback (`link` is None). If it raises, `run` raises. The default re-raises only when `link` is None.
     """
 
-    def __init__(self, on_error: Callable[[Exception, Link | None], object] = raise_unowned) -> None:
+    def __init__(
+        self, on_error: Callable[[Exception, Link | None], object] = raise_unowned, spins: bool = True
+    ) -> None:
+        self._spins = spins
+        """Whether it polls before it sleeps, which shortens the wait for a reply and costs CPU time."""
         self.on_error = on_error
         self.idle_s = self.spun_s = 0.0
         self.refused: deque[AuthError] = deque(maxlen=100)
@@ -181,6 +185,16 @@ class EventLoop:
             if not self._driven and any(link.pending_bytes for link in self._links):
                 self._wake()
 
+    def call_without_waiting(self, call: Call, *args: Any) -> None:
+        """Like `call`, but leave it to the loop's thread if that is busy."""
+        if not self._lock.acquire(blocking=False):
+            self.call_soon(call, *args)
+            return
+        try:
+            self.call(call, *args)
+        finally:
+            self._lock.release()
+
     def call_steadily(self, period_s: float, call: Call) -> None:
         """Run a call periodically in a separate thread, so that it also runs during `run_blocking`."""
 
@@ -261,7 +275,7 @@ class EventLoop:
     def _run_once(self, timeout_s: float | None, driving: bool = False) -> None:
         began_s = time.perf_counter()
         alone = driving or not self._has_driver  # two polling threads would compete for the GIL
-        ready = self._spin_select(timeout_s) if alone else self._selector.select(timeout_s)
+        ready = self._spin_select(timeout_s) if alone and self._spins else self._selector.select(timeout_s)
         self.idle_s += time.perf_counter() - began_s
         with self._lock:
             if driving or not self._driven:
