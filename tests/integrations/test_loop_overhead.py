@@ -15,11 +15,25 @@ from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
 from paceline.machines.turns.passes import PassesInTurn
 from paceline.model.passes.model_state import ModelState
-from tests.integrations.test_turns import COUNTED_STEP, PACKAGE, PASSES, QUIET, STEPS, Model, rows
+from tests.integrations import test_turns
+from tests.integrations.test_turns import COUNTED_STEP, PACKAGE, PASSES, QUIET, STEPS, rows
 from tests.machines.pool import assert_weights
 
 MAX_CALLS = 8000
 """The model has over 500 modules, so one more call for each of them in each pass would exceed this."""
+
+
+class Model(torch.nn.Module):
+    """It lacks the other model's context variable, which would rule out early passes."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = test_turns.Model().layers
+
+    def forward(self, x, labels):
+        for layer in self.layers:
+            x = x + layer(x).tanh()
+        return {"loss": torch.nn.functional.cross_entropy(x, labels), "logits": x}
 
 
 class StepCounter:

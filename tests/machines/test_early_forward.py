@@ -1,7 +1,10 @@
 """Machines in turn overlap their forward passes although the script reads each loss, and keep one process's result."""
 
 import contextlib
+import contextvars
+import itertools
 import random
+import threading
 
 import numpy as np
 import pytest
@@ -52,9 +55,9 @@ def fit(split_model, script, build=Model, has_preview=True):
     return train(model, one_pass, DATA, split.finish_gradients if split else lambda: None), forwards
 
 
-def compare(script, way="turns"):
-    expected, _ = fit(lambda _: None, script)
-    found = on_machines(way, lambda _, split: fit(split, script))
+def compare(script, way="turns", build=Model):
+    expected, _ = fit(lambda _: None, script, build)
+    found = on_machines(way, lambda _, split: fit(split, script, build))
     for result, _ in found:
         torch.testing.assert_close(result, expected, rtol=0, atol=1e-10)
     return [forwards for _, forwards in found]
@@ -106,6 +109,11 @@ def evaluation(model, ids, number):
     return reads_loss(model, ids, number)
 
 
+def unfrozen(model, ids, number):
+    model.head.requires_grad_(number >= LATE)
+    return reads_loss(model, ids, number)
+
+
 def weight_in_each_pass(model, ids, number):
     with torch.no_grad():
         model.norm.bias.add_(0.01)
@@ -118,10 +126,103 @@ def layer_in_each_pass(model, ids, number):
 
 
 @pytest.mark.parametrize(
-    "script", [other_input, overwritten_input, own_attribute, evaluation, weight_in_each_pass, layer_in_each_pass]
+    "script",
+    [other_input, overwritten_input, own_attribute, evaluation, unfrozen, weight_in_each_pass, layer_in_each_pass],
 )
 def test_a_wrong_guess_changes_nothing(size, script):
     compare(script)
+
+
+LARGE = snapshots.MAX_COMPARED_ELEMENTS + 1
+THREAD = threading.local()
+FACTOR = contextvars.ContextVar("factor")
+
+
+class ReadsMemory(Model):
+    """Its loss depends on the first item of a `memory`, which the script overwrites between the passes."""
+
+    def __init__(self, memory):
+        super().__init__()
+        self.memory = memory
+
+    def forward(self, ids):
+        return {"loss": super().forward(ids)["loss"] * self.memory[0][0]}
+
+
+class ReadsContext(Model):
+    def forward(self, ids):
+        return {"loss": super().forward(ids)["loss"] * FACTOR.get()}
+
+
+class Scales(torch.autograd.Function):
+    factor = 1.0
+
+    @staticmethod
+    def forward(ctx, loss):
+        ctx.factor = Scales.factor
+        return loss * ctx.factor
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient * ctx.factor
+
+
+class ReadsClass(Model):
+    def forward(self, ids):
+        return {"loss": Scales.apply(super().forward(ids)["loss"])}
+
+
+class ReadsThread(Model):
+    def forward(self, ids):
+        return {"loss": super().forward(ids)["loss"] * THREAD.factor}
+
+
+READERS = {
+    "an autograd function": ReadsClass,
+    "a thread's variable": ReadsThread,
+    "a large tensor": lambda: ReadsMemory(torch.ones(1, LARGE)),
+    "a large array": lambda: ReadsMemory(np.ones((1, LARGE))),
+    "a long list": lambda: ReadsMemory([[1.0] for _ in range(2000)]),
+    "a context variable": ReadsContext,
+}
+
+
+@pytest.mark.parametrize("source", READERS)
+def test_a_pass_reads_what_the_script_has_written_where_no_snapshot_looks(size, source):
+    def script(model, ids, number):
+        factor = 2.0 if number >= LATE else 1.0
+        FACTOR.set(factor)
+        Scales.factor = THREAD.factor = factor
+        if number == LATE and hasattr(model, "memory"):
+            model.memory[0][0] = factor
+        return reads_loss(model, ids, number)
+
+    compare(script, build=READERS[source])
+
+
+def test_a_loss_function_is_never_called_early():
+    def run(mesh, split):
+        torch.manual_seed(0)
+        model = Model().double()
+        shared = split and (split := split(model)).shared
+        batches = [ids for step in DATA for ids in step]
+        numbers = itertools.count()
+
+        def one_pass(model, _):
+            number = next(numbers)
+
+            def loss_of(ids):
+                return model(ids)["loss"] * (1 + number / 100)
+
+            if not shared:
+                (loss := loss_of(batches[number])).backward()
+                return loss.item()
+            shared.preview = lambda distance: next(iter(batches[number + distance :]), None)
+            return shared.backward(loss_of, batches[number]).item()
+
+        return train(model, one_pass, DATA, split.finish_gradients if split else lambda: None)
+
+    torch.testing.assert_close(on_machines("turns", run), [run(None, None)] * 2, rtol=0, atol=1e-10)
 
 
 @pytest.mark.parametrize("draws", [False, True])

@@ -157,7 +157,7 @@ class EarlyPass(NamedTuple):
 
     turn: Turn
     arguments: Any
-    weight_stamps: list[Any] | None
+    stamps: object
     random_state: int
     output: Any
     report: Report
@@ -291,6 +291,10 @@ class PassesInTurn(WayRunner):
         device = self._mesh.device
         if self._early is not None or not self._reads_results.is_seen or shared.pass_check.is_due():
             return
+        with self._gradients.overhead(), using_shards():
+            # A loss function is made anew for each batch, and may hold a part of it.
+            if current.is_loss or not current.before.shows_all_inputs:
+                return
         with self._gradients.overhead():
             passes_left = self._gradients.passes_left - len(shared.open_passes)  # Those include the current one.
             guess = self._guesser.guess(arguments, self._preview, self._mesh.rank, passes_left)
@@ -312,11 +316,17 @@ class PassesInTurn(WayRunner):
                 self._guesser.on_outcome(was_right=False)
         with using_shards():
             has_effects = not turn.before.is_current if report is None else report.effects
-            weight_stamps = turn.weight_stamps()
+            stamps = self._read_stamps(turn)
         if has_effects:
             self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
         if report is not None:
-            self._early = EarlyPass(turn, guess.arguments, weight_stamps, random_state, output, report)
+            self._early = EarlyPass(turn, guess.arguments, stamps, random_state, output, report)
+
+    def _read_stamps(self, turn: Turn) -> object:
+        """Return a value that changes with what a pass reads besides its arguments and its snapshot."""
+        trained = list(self._gradients.replicated)
+        autocast = torch.get_autocast_dtype(self._mesh.device.type)
+        return turn.weight_stamps(), turn.before.other_stamps(), trained, autocast
 
     def _preview(self, distance: int) -> Any:
         """Return a coming batch: from those that a library has read for this step, or else from the loader."""
@@ -336,7 +346,7 @@ class PassesInTurn(WayRunner):
             is_same = (
                 early.turn.history is turn.history  # The module, the signature and autocast are the same.
                 and early.turn.before is turn.before
-                and early.weight_stamps == turn.weight_stamps()
+                and early.stamps == self._read_stamps(turn)
                 and (not early.report.has_drawn or early.random_state == randomness.fingerprint(self._mesh.device))
                 and are_equal(early.arguments, arguments)
             )

@@ -8,8 +8,10 @@ import math
 import operator
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from enum import Enum
 from itertools import chain, zip_longest
-from types import CellType, FunctionType, MethodType, ModuleType
+from pathlib import PurePath
+from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model.dirty_tracking import PLAIN_DATA
+from paceline.model.passes.forward_wrapper import ForwardWrapper
 from paceline.model.passes.quantized import weight_parts
 from paceline.model.passes.script_code import (
     NEVER_ENTERED,
@@ -37,6 +40,7 @@ MAX_ITEMS = 1024
 """A longer container, such as a vocabulary, is restored without looking into its items."""
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes, torch.dtype, torch.device})
+_CODE = (FunctionType, MethodType, BuiltinFunctionType, functools.partial, ForwardWrapper, type, ModuleType)
 _TABLES = frozenset({dict, OrderedDict, set})
 _IMPLICIT_CALLS = frozenset({"forward", "__call__", "__getitem__", "__setitem__", "__enter__", "__exit__", "__next__"})
 
@@ -72,6 +76,8 @@ class ModelState:
         self._empty: list[Any] = []
         self._attributes: dict[int, dict[str, Any]] = {}
         """The copies that hold an object's attributes, by its id."""
+        self._script_attributes: list[dict[str, Any]] = []
+        """Those of them whose object has a class of the script."""
         self._buffers: dict[tuple[nn.Module, str], Tensor] = {}
         self._arrays: list[Any] = []
         """The small tensors and NumPy arrays among the attributes."""
@@ -203,6 +209,31 @@ class ModelState:
     def have_layers_changed(self) -> bool:
         """Return whether an attribute, hook or submodule of a library's layer has. Those are most of a large model."""
         return bool(self._parts.layers.changed_values())
+
+    def named_by_script(self) -> Iterator[Any]:
+        """Yield the variables and attributes that the script's functions name, and the items of such containers.
+
+        A container with more than `MAX_ITEMS` is yielded as it is. A property may stand for a private attribute.
+        """
+        pending = [value for *_, value in self._variables]
+        for attributes in self._script_attributes:
+            pending += [value for key, value in attributes.items() if {key, key.lstrip("_")} & self._names]
+        pending += [each for each in self._namespaces if is_autograd_function(each)]
+        seen = set()
+        while pending:
+            value = pending.pop()
+            if not isinstance(value, dict | list | set | deque | tuple) or len(value) > MAX_ITEMS:
+                yield value
+            elif id(value) not in seen:
+                seen.add(id(value))
+                pending += _items(value)
+
+    def covers(self, value: Any) -> bool:
+        """Return whether a value is constant, or whether this state would show a change inside it."""
+        is_code = isinstance(value, _CODE)
+        is_constant = type(value) in _ATOMS or isinstance(value, Enum | PurePath | range | slice | np.generic)
+        is_kept = id(value) in self._attributes or id(value) in self._copies
+        return is_code or is_constant or is_kept or any(value is each for each, _ in self._generators)
 
     def count_items(self) -> int:
         """Return the number of items that `changed_values` compares."""
@@ -360,7 +391,7 @@ class ModelState:
                     found += [value.fget, value.fset]
                 elif isinstance(value, FunctionType):
                     found.append(value)
-                elif not (name.startswith("__") or (_is_autograd_function(owner) and not self._follows_backward)):
+                elif not (name.startswith("__") or (is_autograd_function(owner) and not self._follows_backward)):
                     found.append(value)
                     self._setters.append(functools.partial(_reassign, owner, name, value))
                     self._variables.append((name, functools.partial(members.get, name), value))
@@ -379,6 +410,8 @@ class ModelState:
     def _keep_attributes(self, owner: object) -> Iterable[Any]:
         saved = self._attributes[id(owner)] = dict(vars(owner))
         self._containers.append((vars(owner), saved))
+        if is_script(type(owner).__module__):
+            self._script_attributes.append(saved)
         others = []
         for value in saved.values():  # Most are empty hook tables, which need no copy.
             if (kind := type(value)) in _TABLES and not value:
@@ -473,7 +506,7 @@ def _is_number(value: Any) -> bool:
     return type(value) is float or (type(value) is int and value.bit_length() < 64)
 
 
-def _is_autograd_function(owner: object) -> bool:
+def is_autograd_function(owner: object) -> bool:
     """Its class attributes belong to the backward pass too, which no snapshot follows."""
     return isinstance(owner, type) and issubclass(owner, torch.autograd.Function)
 

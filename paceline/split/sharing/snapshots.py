@@ -3,6 +3,7 @@
 import contextlib
 import enum
 import functools
+import threading
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Any
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 
 from paceline.model import dirty_tracking, trees
 from paceline.model.passes.known_code import is_known_layer, origin_of, package_of
-from paceline.model.passes.model_state import ModelState
+from paceline.model.passes.model_state import ModelState, is_autograd_function
 from paceline.model.passes.script_code import is_script_class
 from paceline.model.tensor_hashes import digest_of
 from paceline.utils.torch_private import (
@@ -119,6 +120,33 @@ class Snapshot:
             package_of(hook) not in packages and not is_script_class(origin_of(hook)) for hook in forward
         )
 
+    @functools.cached_property
+    def shows_all_inputs(self) -> bool:
+        """Whether this snapshot and `other_stamps` show any change in what the script's `forward` can read.
+
+        That excludes a large NumPy array, a context variable or another library's object.
+        """
+        return all(isinstance(each, Tensor | threading.local) or self._state.covers(each) for each in self._named)
+
+    def other_stamps(self) -> list[object]:
+        """Return a value that changes with the inputs that a pass may change without its having an effect.
+
+        Those are the tensors that are too large to be copied, and the attributes of autograd functions and of threads.
+        """
+        owners = [each for each in self._named if isinstance(each, threading.local) or is_autograd_function(each)]
+        values = [*self._large_tensors, *(value for owner in owners for value in vars(owner).values())]
+        return list(map(_stamp_of, values))
+
+    @functools.cached_property
+    def _named(self) -> list[Any]:
+        return list({id(each): each for each in self._state.named_by_script()}.values())
+
+    @functools.cached_property
+    def _large_tensors(self) -> list[Tensor]:
+        weights = {id(each) for values in self._parameters for each in values}
+        tensors = [each for each in (*self._state.tensors(), *self._named) if isinstance(each, Tensor)]
+        return [each for each in tensors if id(each) not in weights and not self._state.covers(each)]
+
     def weight_stamps(self) -> list[Any]:
         """Return a value that changes with every write to a parameter, and with every new attribute of one."""
         weights = [each for values in self._parameters for each in values if each is not None]
@@ -198,6 +226,12 @@ def holds_graph(values: Any) -> bool:
     return any(
         isinstance(each, Tensor) and each.grad_fn is not None for each in trees.walk(values, enters_objects=True)
     )
+
+
+def _stamp_of(value: object) -> object:
+    if isinstance(value, Tensor):
+        return id(value), version_or_zero(value)
+    return value if isinstance(value, int | float | str) else id(value)
 
 
 def _has_global_hooks() -> bool:
