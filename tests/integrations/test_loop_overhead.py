@@ -13,7 +13,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 import paceline
 from paceline.integrations.huggingface import Accelerator, distributed
 from paceline.integrations.lightning import PacelineStrategy
-from paceline.machines.turns.passes import PassesInTurn
+from paceline.machines.turns.early_forward import EarlyPasses
 from paceline.model.passes.model_state import ModelState
 from tests.integrations import test_turns
 from tests.integrations.test_turns import COUNTED_STEP, PACKAGE, PASSES, QUIET, STEPS, rows
@@ -57,7 +57,7 @@ class StepCounter:
         code = frame.f_code
         self.counts["ours"] += event == "call" and code.co_filename.startswith(PACKAGE)
         self.counts["whole comparisons"] += event == "call" and code is ModelState.have_layers_changed.__code__
-        self.counts["early"] += event == "return" and code is PassesInTurn._take_early.__code__ and result is not None
+        self.counts["early"] += event == "return" and code is EarlyPasses.take.__code__ and result is not None
 
     def check(self):
         if self._mesh:

@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.paced.jobs import Job as PacedJob
 from benchmarks.paced.model import PacedModel
-from paceline.machines.turns.passes import Report
+from paceline.machines.turns.turn import Report
 from paceline.split.sharing import delays, messages
 from paceline.split.sharing.kept_graphs import KeptGraphs
 from paceline.split.sharing.outputs import Summary

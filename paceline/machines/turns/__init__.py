@@ -8,5 +8,6 @@ A pass is the script's own call on its own batch, so nothing is inferred about t
    its backward pass. `replay.py` repeats such a pass on every machine for `torch.autograd.grad`.
    `delay_audit.py` checks that the queue changes no gradient. `model_watch.py` keeps its comparisons of a large model
    cheap, and `early_forward.py` overlaps the forward passes if `habits.py` sees the script wait for them.
+   `turn.py` has the records that these share.
 4. `evaluation.py` shares the batches of an evaluation.
 """

@@ -4,114 +4,144 @@ A script that reads each loss, as with `loss.item()`, waits for another machine'
 machine's batch. The machines' forward passes would then run one after another. So at the first call of a *round*, in
 which each machine has at most one pass, the other machines compute their own forward passes too.
 
-A machine predicts its call from the current one. If that has the tensors of the current batch, its own will have those
-of a later batch in the same places. Nothing rests on that guess: the script's real call gets the result only if the
+`guesses.py` predicts the arguments. Nothing rests on that guess: the script's real call gets the result only if the
 arguments, the model and the random state are as predicted. Only passes without effects are computed early.
 """
 
-import copy
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Generator
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
 
-from paceline.machines.turns.rotation import Rotation, size_of
-from paceline.model import trees
-from paceline.model.passes.model_state import is_plain
+from paceline.machines.turns.black_box import (
+    LATE_EFFECTS,
+    LATE_EFFECTS_FIX,
+)
+from paceline.machines.turns.guesses import Guesser, are_equal
+from paceline.machines.turns.habits import Habit
+from paceline.machines.turns.rotation import Rotation
+from paceline.machines.turns.turn import Report, Turn
+from paceline.model.random_states import torch_preserved
+from paceline.protocol.findings import Precaution
+from paceline.split.sharing import randomness
+from paceline.split.sharing.shared_model import SharedModel
+from paceline.split.whole.scope import using_shards
 
-Preview = Callable[[int], Any]
-"""Returns the batch that comes so many after the current one, or None if that is not known."""
+logger = logging.getLogger(__name__)
 
-MAX_CREDIT = 4
-"""A right guess earns one credit, and a wrong one costs one. A machine without credit stops guessing."""
+Compute = Callable[[Turn, Any], Generator[Any, Any, tuple[Any, Report]]]
 
 
-class Guess(NamedTuple):
-    """The `arguments` of this machine's next pass, which comes `distance` passes after the current one."""
+class EarlyPass(NamedTuple):
+    """A forward pass that this machine has computed on guessed arguments, with all that its result depends on."""
 
+    turn: Turn
     arguments: Any
-    distance: int
+    stamps: object
+    random_state: int
+    output: Any
+    report: Report
 
 
-class Guesser:
-    """Predicts this machine's next call of the model. Call `on_pass` for every pass, and `end_step` after the last."""
+class EarlyPasses:
+    """Holds at most one early pass. Call `on_pass` for each pass, then `take` on its owner and `compute` on the others.
 
-    def __init__(self, rotation: Rotation) -> None:
+    Args:
+        compute_pass: Runs a forward pass on this machine, and returns its output and its report.
+    """
+
+    def __init__(self, shared: SharedModel, rotation: Rotation, compute_pass: Compute) -> None:
+        self._shared = shared
+        self._mesh = shared.mesh
+        self._gradients = shared.gradients
         self._rotation = rotation
-        self._round: set[int] = set()
-        """The owners of the current round's passes so far."""
-        self._credit = MAX_CREDIT
+        self._compute_pass = compute_pass
+        self._guesser = Guesser(rotation)
+        self._early: EarlyPass | None = None
+        self._reads_results = Habit(lambda: shared.deliveries.waits)
+        """Whether the script waits for another machine's result between two passes."""
 
     def on_pass(self, owner: int) -> None:
-        if owner in self._round:
-            self._round.clear()
-        self._round.add(owner)
+        self._guesser.on_pass(owner)
+        self._reads_results.end_stretch()
+        self._reads_results.begin_stretch()
 
     def end_step(self) -> None:
-        self._round.clear()
+        """Drop a pass that the script has not asked for, because the weights are about to change."""
+        self._early = None
+        self._guesser.end_step()
+        self._reads_results.end_step()
 
-    def on_outcome(self, was_right: bool) -> None:
-        self._credit = min(self._credit + 1, MAX_CREDIT) if was_right else self._credit - 1
+    def compute(self, current: Turn, arguments: Any) -> Generator[Any, Any]:
+        """Compute this machine's next forward pass while another computes the `current` one."""
+        shared = self._shared
+        device = self._mesh.device
+        if self._early is not None or not self._reads_results.is_seen or shared.pass_check.is_due():
+            return
+        with self._gradients.overhead(), using_shards():
+            # A loss function is made anew for each batch, and may hold a part of it.
+            if current.is_loss or not current.before.shows_all_inputs:
+                return
+        with self._gradients.overhead():
+            passes_left = self._gradients.passes_left - len(shared.open_passes)  # Those include the current one.
+            guess = self._guesser.guess(arguments, self._preview, self._mesh.rank, passes_left)
+        if guess is None:
+            return
+        self._gradients.drain()  # A machine keeps the activations of only one pass.
+        latest = current.history.latest
+        assert latest is not None
+        turn = replace(current, owner=self._mesh.rank)
+        with torch_preserved(device):
+            for skipped in range(guess.distance if latest.has_drawn else 0):  # As the passes before it will do.
+                randomness.skip_ahead(device, shared.steps(), self._rotation.taken + skipped)
+            random_state = randomness.fingerprint(device)
+            try:
+                output, report = yield from self._compute_pass(turn, guess.arguments)
+            except Exception:  # If the guess was right, the real call raises it again.
+                logger.debug("an early forward pass has raised", exc_info=True)
+                output = report = None
+                self._guesser.on_outcome(was_right=False)
+        with using_shards():
+            has_effects = not turn.before.is_current if report is None else report.effects
+            stamps = self._read_stamps(turn)
+        if has_effects:
+            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
+        if report is not None:
+            self._early = EarlyPass(turn, guess.arguments, stamps, random_state, output, report)
 
-    def guess(self, arguments: Any, preview: Preview, rank: int, passes_left: int) -> Guess | None:
-        """Return the next call of `rank` within this step, given the `arguments` of another machine's call.
+    def _read_stamps(self, turn: Turn) -> object:
+        """Return a value that changes with what a pass reads besides its arguments and its snapshot."""
+        trained = list(self._gradients.replicated)
+        autocast = torch.get_autocast_dtype(self._mesh.device.type)
+        return turn.weight_stamps(), turn.before.other_stamps(), trained, autocast
 
-        Later in a round, the other machines are past their forward passes. They would then wait for this one.
-        """
-        if len(self._round) > 1 or self._credit <= 0 or not self._rotation.has_more(rank, passes_left):
+    def _preview(self, distance: int) -> Any:
+        """Return a coming batch: from those that a library has read for this step, or else from the loader."""
+        window = self._shared.step_batches
+        if not window:
+            return self._shared.preview(distance)
+        index = self._rotation.taken - 1 + distance
+        return window[index] if index < len(window) else None
+
+    def take(self, turn: Turn, arguments: Any) -> tuple[Any, Report] | None:
+        """Return the output and the report of the early pass, if computing this one now would give the same."""
+        early = self._early
+        if early is None:
             return None
-        places = _find_places(trees.tensors(arguments), trees.tensors(preview(0)))
-        if places is None:
+        self._early = None
+        with self._gradients.overhead(), using_shards():
+            is_same = (
+                early.turn.history is turn.history  # The module, the signature and autocast are the same.
+                and early.turn.before is turn.before
+                and early.stamps == self._read_stamps(turn)
+                and (not early.report.has_drawn or early.random_state == randomness.fingerprint(self._mesh.device))
+                and are_equal(early.arguments, arguments)
+            )
+        self._guesser.on_outcome(was_right=is_same)
+        if not is_same:
             return None
-        rotation = copy.deepcopy(self._rotation)
-        for distance in range(1, passes_left + 1):
-            coming = _with_batch(arguments, places, trees.tensors(preview(distance)))
-            if coming is None:
-                break
-            if rotation.take(size_of(coming)) == rank:
-                return Guess(coming, distance)
-        return None
-
-
-def _find_places(given: list[Tensor], batch: list[Tensor]) -> list[int | None] | None:
-    """Return each given tensor's index in the batch. A scalar, such as a step's number of tokens, may have none."""
-    places = []
-    for tensor in given:
-        same = (index for index, each in enumerate(batch) if each is tensor)
-        moved = (index for index, each in enumerate(batch) if each.device != tensor.device and _is_equal(each, tensor))
-        place = next(same, next(moved, None))
-        if place is None and tensor.ndim:  # The script computes this input, as when it adds noise.
-            return None
-        places.append(place)
-    return places
-
-
-def _with_batch(arguments: Any, places: list[int | None], batch: list[Tensor]) -> Any:
-    """Return a copy of the arguments with another batch's tensors, or None if it lacks some."""
-    if len(batch) <= max((place for place in places if place is not None), default=len(batch)):
-        return None
-    remaining = iter(places)
-
-    def replace(tensor: Tensor) -> Tensor:
-        place = next(remaining)
-        return (tensor if place is None else batch[place]).to(tensor.device, copy=True)
-
-    return trees.map_tensors(replace, arguments)
-
-
-def are_equal(guessed: Any, real: Any) -> bool:
-    """Return whether two calls' arguments have the same values. The caller has compared their `signature`."""
-    ours = trees.leaves(guessed)
-    theirs = trees.leaves(real)
-    return len(ours) == len(theirs) and all(map(_is_equal, ours, theirs))
-
-
-def _is_equal(one: Any, other: Any) -> bool:
-    if not isinstance(one, Tensor):
-        # Any other object may have changed inside.
-        is_constant = one is None or isinstance(one, bool | int | float | str)
-        return is_constant and type(one) is type(other) and bool(one == other)
-    if not (is_plain(one) and is_plain(other)) or (one.shape, one.dtype) != (other.shape, other.dtype):
-        return False
-    return torch.equal(one.to(other.device), other)
+        turn.tensors = early.turn.tensors
+        turn.may_queue &= early.turn.may_queue
+        return early.output, early.report

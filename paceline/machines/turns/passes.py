@@ -8,11 +8,9 @@ import contextlib
 import copy
 import functools
 import itertools
-import logging
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Hashable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -22,145 +20,31 @@ from paceline.machines.turns.black_box import (
     LATE_EFFECTS,
     LATE_EFFECTS_FIX,
     BlackBox,
-    CarefulBatch,
     python_random_states,
 )
 from paceline.machines.turns.delay_audit import DelayAudit
-from paceline.machines.turns.early_forward import Guesser, are_equal
+from paceline.machines.turns.early_forward import EarlyPasses
 from paceline.machines.turns.habits import Habit
 from paceline.machines.turns.model_watch import ModelWatch
 from paceline.machines.turns.replay import Replay
 from paceline.machines.turns.rotation import Rotation, size_of
+from paceline.machines.turns.turn import History, Report, Turn
 from paceline.model import trees
 from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.model_state import ModelState
-from paceline.model.random_states import torch_preserved
 from paceline.protocol.findings import Precaution
 from paceline.split.sharing import outputs, randomness, script_graph
 from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.gradients import BackwardQueue, Delay
-from paceline.split.sharing.kept_graphs import KeptGraphs
 from paceline.split.sharing.lazy_tensor import with_values
-from paceline.split.sharing.outputs import Forecast, Handover, Summary
+from paceline.split.sharing.outputs import Handover, Summary
 from paceline.split.sharing.resumable import Resumable, Steps, run
 from paceline.split.sharing.script_graph import CollectedCall
 from paceline.split.sharing.shared_model import Call, Scale, SharedModel, WayRunner
-from paceline.split.sharing.snapshots import Effects, Snapshot, holds_graph, load_buffers
+from paceline.split.sharing.snapshots import Effects, holds_graph, load_buffers
 from paceline.split.whole.scope import using_shards
 from paceline.utils.torch_private import top_saved_tensors_hooks, version_or_zero
-
-logger = logging.getLogger(__name__)
-
-
-class Report(NamedTuple):
-    """What the machine that has computed a forward pass tells the others. Without a `summary`, all compute it."""
-
-    summary: Summary | None
-    effects: int
-    buffers: dict[str, Tensor]
-    has_drawn: bool
-    allows_delays: bool = True
-
-
-@dataclass
-class History:
-    """What the passes of one kind of call have done so far.
-
-    Attributes:
-        number: That of the pass with the `latest` report.
-        has_plain_backward: Whether a backward pass that followed effects has had none of its own. An activation
-            checkpoint repeats them.
-        has_raised: Whether a forward pass has. The machines then wait for each report, so that all can raise.
-    """
-
-    audit: DelayAudit
-    latest: Report | None = None
-    number: int = 0
-    has_plain_backward: bool = False
-    has_raised: bool = False
-    kept_graphs: KeptGraphs = field(default_factory=KeptGraphs)
-
-    @property
-    def is_quiet(self) -> bool:
-        """Whether the latest pass has had no effects, and none has ever raised."""
-        return self.latest is not None and not self.latest.effects and not self.has_raised
-
-    @property
-    def repeats(self) -> bool:
-        """Whether every machine computes the next forward pass, without waiting for its report."""
-        return self.latest is not None and self.must_repeat(self.latest.effects)
-
-    def must_repeat(self, effects: int) -> bool:
-        """Return whether the other machines must compute a forward pass with these effects too."""
-        return effects > Effects.BUFFERS or (effects == Effects.BUFFERS and not self.has_plain_backward)
-
-
-@dataclass(eq=False)
-class Turn:
-    """One pass on one machine.
-
-    Attributes:
-        number: Counts the passes of the run.
-        before: The model's state before the forward pass.
-        is_quick: Whether `ModelWatch` allows quick comparisons with that state.
-        inputs: The shapes of its arguments.
-        is_loss: Whether the output is known to be the scalar that will be differentiated.
-        size: See `size_of`.
-        batch: Learns what the pass does, if a library has offered its batch.
-        tensors: Those of the output, if this machine has computed it.
-        is_freed: Whether a backward pass has freed its graph.
-    """
-
-    owner: int
-    number: int
-    module: nn.Module
-    before: Snapshot
-    is_quick: bool
-    inputs: outputs.Shapes
-    history: History
-    forecast: Forecast
-    replay: Replay
-    may_queue: bool
-    is_loss: bool
-    size: int
-    batch: CarefulBatch | None
-    effects: int = Effects.NONE
-    tensors: list[Tensor] | None = None
-    is_freed: bool = False
-
-    @property
-    def has_plain_backward(self) -> bool:
-        """Whether its backward pass is expected to have no effects, so that only the owner needs to run it."""
-        return not self.effects or self.history.has_plain_backward
-
-    def weight_stamps(self) -> list[Any] | None:
-        """Return what changes with every write to a weight, unless `ModelWatch.verify` looks for those."""
-        return None if self.is_quick else self.before.weight_stamps()
-
-    def learn(self, report: Report) -> Report:
-        if self.number > self.history.number:  # The report of an earlier pass may arrive later.
-            self.history.latest = report
-            self.history.number = self.number
-        self.history.audit.allows_delays &= report.allows_delays
-        if self.batch is not None:
-            self.batch.on_report(bool(report.effects), report.has_drawn)
-        if report.summary is not None:
-            self.forecast.learn(self.before, self.inputs, report.summary)
-        if report.effects >= Effects.OTHER:
-            self.replay.release("it changes attributes, variables or weights")
-        return report
-
-
-class EarlyPass(NamedTuple):
-    """A forward pass that this machine has computed on guessed arguments, with all that its result depends on."""
-
-    turn: Turn
-    arguments: Any
-    stamps: object
-    random_state: int
-    output: Any
-    report: Report
 
 
 class _Queue(BackwardQueue):
@@ -186,13 +70,10 @@ class PassesInTurn(WayRunner):
         self.rotation = Rotation([1])
         self.queue = _Queue()
         self.black_box = BlackBox(shared, self.rotation)
-        self._guesser = Guesser(self.rotation)
         self._watch = ModelWatch(shared)
-        self._early: EarlyPass | None = None
-        self._reads_results = Habit(lambda: shared.deliveries.waits)
-        """Whether the script waits for another machine's result between two passes."""
+        self._early = EarlyPasses(shared, self.rotation, self._compute)
         self._needs_owner = Habit(lambda: shared.link_mesh.gathers + shared.deliveries.uses_of_held)
-        """Whether it needs every machine, or a large output's holder, between `backward()` and the next pass."""
+        """Whether the script needs all machines or a large output's holder between `backward()` and the next pass."""
         self._shared = shared
         self._mesh = shared.link_mesh
         self._gradients = shared.gradients
@@ -205,18 +86,16 @@ class PassesInTurn(WayRunner):
 
     def deactivate(self) -> None:
         self.black_box.careful = None
-        self._early = None
+        self._early.end_step()
 
     def begin_step(self, sizes: Sequence[int]) -> None:
         self.rotation.plan(sizes)
 
     def end_passes(self) -> None:
         self.black_box.careful = None
-        self._early = None
         if self.rotation.taken:
             self.rotation.restart()
-            self._guesser.end_step()
-            self._reads_results.end_step()
+            self._early.end_step()
             self._needs_owner.end_step()
             self._watch.end_step()
 
@@ -268,11 +147,11 @@ class PassesInTurn(WayRunner):
         is_owner = self._mesh.rank == turn.owner
         if is_owner:
             with self._on_exception(turn, lambda: shared.deliveries.send(None)):
-                output, report = self._take_early(turn, arguments) or (yield from self._compute(turn, arguments))
+                output, report = self._early.take(turn, arguments) or (yield from self._compute(turn, arguments))
             shared.deliveries.send(turn.learn(report))
         else:
             if self._takes_shortcuts and turn.history.is_quiet:
-                yield from self._compute_early(turn, arguments)
+                yield from self._early.compute(turn, arguments)
                 if foreseen := turn.forecast.predict(turn.inputs):
                     return self._go_ahead(turn, handover, *foreseen)
             output, report = yield from self._follow_owner(turn, arguments)
@@ -284,78 +163,6 @@ class PassesInTurn(WayRunner):
             return output
         turn.effects = report.effects
         return handover.build(report.summary, output if is_owner else None)
-
-    def _compute_early(self, current: Turn, arguments: Any) -> Generator[Any, Any]:
-        """Compute this machine's next forward pass while another computes the `current` one. See `early_forward.py`."""
-        shared = self._shared
-        device = self._mesh.device
-        if self._early is not None or not self._reads_results.is_seen or shared.pass_check.is_due():
-            return
-        with self._gradients.overhead(), using_shards():
-            # A loss function is made anew for each batch, and may hold a part of it.
-            if current.is_loss or not current.before.shows_all_inputs:
-                return
-        with self._gradients.overhead():
-            passes_left = self._gradients.passes_left - len(shared.open_passes)  # Those include the current one.
-            guess = self._guesser.guess(arguments, self._preview, self._mesh.rank, passes_left)
-        if guess is None:
-            return
-        self._gradients.drain()  # A machine keeps the activations of only one pass.
-        latest = current.history.latest
-        assert latest is not None
-        turn = replace(current, owner=self._mesh.rank)
-        with torch_preserved(device):
-            for skipped in range(guess.distance if latest.has_drawn else 0):  # As `_skip_draws` will do.
-                randomness.skip_ahead(device, shared.steps(), self.rotation.taken + skipped)
-            random_state = randomness.fingerprint(device)
-            try:
-                output, report = yield from self._compute(turn, guess.arguments)
-            except Exception:  # If the guess was right, the real call raises it again.
-                logger.debug("an early forward pass has raised", exc_info=True)
-                output = report = None
-                self._guesser.on_outcome(was_right=False)
-        with using_shards():
-            has_effects = not turn.before.is_current if report is None else report.effects
-            stamps = self._read_stamps(turn)
-        if has_effects:
-            self._mesh.on_wrong_step(LATE_EFFECTS.format("forward"), LATE_EFFECTS_FIX, Precaution.NO_SHORTCUTS)
-        if report is not None:
-            self._early = EarlyPass(turn, guess.arguments, stamps, random_state, output, report)
-
-    def _read_stamps(self, turn: Turn) -> object:
-        """Return a value that changes with what a pass reads besides its arguments and its snapshot."""
-        trained = list(self._gradients.replicated)
-        autocast = torch.get_autocast_dtype(self._mesh.device.type)
-        return turn.weight_stamps(), turn.before.other_stamps(), trained, autocast
-
-    def _preview(self, distance: int) -> Any:
-        """Return a coming batch: from those that a library has read for this step, or else from the loader."""
-        window = self._shared.step_batches
-        if not window:
-            return self._shared.preview(distance)
-        index = self.rotation.taken - 1 + distance
-        return window[index] if index < len(window) else None
-
-    def _take_early(self, turn: Turn, arguments: Any) -> tuple[Any, Report] | None:
-        """Return the output and the report of the early pass, if computing this one now would give the same."""
-        early = self._early
-        if early is None:
-            return None
-        self._early = None
-        with self._gradients.overhead(), using_shards():
-            is_same = (
-                early.turn.history is turn.history  # The module, the signature and autocast are the same.
-                and early.turn.before is turn.before
-                and early.stamps == self._read_stamps(turn)
-                and (not early.report.has_drawn or early.random_state == randomness.fingerprint(self._mesh.device))
-                and are_equal(early.arguments, arguments)
-            )
-        self._guesser.on_outcome(was_right=is_same)
-        if not is_same:
-            return None
-        turn.tensors = early.turn.tensors
-        turn.may_queue &= early.turn.may_queue
-        return early.output, early.report
 
     def _follow_owner(self, turn: Turn, arguments: Any) -> Generator[Any, Any, tuple[Any, Report]]:
         """Wait for the owner's report, and take over the effects of its pass, if need be by repeating that."""
@@ -420,10 +227,8 @@ class PassesInTurn(WayRunner):
         module = called or self._shared.model
         size = size_of(arguments)
         owner = self.rotation.take(size)
-        self._guesser.on_pass(owner)
+        self._early.on_pass(owner)
         self._needs_owner.end_stretch()
-        self._reads_results.end_stretch()
-        self._reads_results.begin_stretch()
         mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
         kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
         history = self._histories[kind]
