@@ -78,7 +78,7 @@ class EarlyPasses:
         """Compute this machine's next forward pass while another computes the `current` one."""
         shared = self._shared
         device = self._mesh.device
-        if self._early is not None or not self._reads_results.is_seen or shared.pass_check.is_due():
+        if self._early is not None or not self._reads_results.is_seen:
             return
         with self._gradients.overhead(), using_shards():
             # A loss function is made anew for each batch, and may hold a part of it.
