@@ -194,7 +194,7 @@ def test_a_pass_reads_what_the_script_has_written_where_no_snapshot_looks(size, 
         FACTOR.set(factor)
         Scales.factor = THREAD.factor = factor
         if number == LATE and hasattr(model, "memory"):
-            model.memory[0][0] = factor
+            (model.memory.data if torch.is_tensor(model.memory) else model.memory)[0][0] = factor
         return reads_loss(model, ids, number)
 
     compare(script, build=READERS[source])

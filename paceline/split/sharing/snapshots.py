@@ -124,17 +124,19 @@ class Snapshot:
     def shows_all_inputs(self) -> bool:
         """Whether this snapshot and `other_stamps` show any change in what the script's `forward` can read.
 
-        That excludes a large NumPy array, a context variable or another library's object.
+        That excludes a large tensor or NumPy array, a context variable or another library's object.
         """
+        if self._large_tensors:  # A write through `.data` or NumPy raises no version counter.
+            return False
         return all(isinstance(each, Tensor | threading.local) or self._state.covers(each) for each in self._named)
 
     def other_stamps(self) -> list[object]:
         """Return a value that changes with the inputs that a pass may change without its having an effect.
 
-        Those are the tensors that are too large to be copied, and the attributes of autograd functions and of threads.
+        Those are the attributes of autograd functions and of threads.
         """
         owners = [each for each in self._named if isinstance(each, threading.local) or is_autograd_function(each)]
-        values = [*self._large_tensors, *(value for owner in owners for value in vars(owner).values())]
+        values = [value for owner in owners for value in vars(owner).values()]
         return list(map(_stamp_of, values))
 
     @functools.cached_property
