@@ -43,6 +43,9 @@ from paceline.utils.log import notice
 POLL_S = 0.005
 """The interval at which a waiting thread looks at the state of the links."""
 
+MAX_INLINE_BYTES = 32 << 10
+"""A sender encrypts a message of up to this size itself, which takes less time than waking the loop's thread."""
+
 TRAFFIC_S = 2.0
 """The interval at which a machine tells server 0 how many bytes it has sent to the other machines."""
 
@@ -160,7 +163,7 @@ class MachineLinks:
             self.streams[peer].push(topic, payload)
             if peer != m.SERVER:
                 self._posted_bytes += len(payload)
-        if len(payload) > SEGMENT_BYTES:
+        if len(payload) > MAX_INLINE_BYTES:
             # The loop's thread encrypts and sends a large message, so that the caller can go on computing.
             self.loop.call_soon(self._flush, peer)
         else:

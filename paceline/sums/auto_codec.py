@@ -4,7 +4,7 @@ It uses no clock, link or tensor. All members give it the same times, so they al
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -48,8 +48,7 @@ class AutoCodec:
 
     Args:
         sent_bytes: By codec, the size of one member's compressed gradient. The order is that of `AUTO_CODECS`.
-        overlaps_exact_sums: Whether an exact sum among more than two members sends both of its phases during the
-            backward pass, as an all-reduce does.
+        overlapping: The codecs under which more than two members send both phases of a sum during the backward pass.
 
     Attributes:
         codec: The codec for the next step.
@@ -57,9 +56,9 @@ class AutoCodec:
         bucket_bytes: If the buckets are large, as DDP's are, their uncompressed sizes in the order of sending.
     """
 
-    def __init__(self, sent_bytes: Mapping[str, float], overlaps_exact_sums: bool = False) -> None:
+    def __init__(self, sent_bytes: Mapping[str, float], overlapping: Container[str] = ()) -> None:
         self.sent_bytes = sent_bytes
-        self._overlaps_exact_sums = overlaps_exact_sums
+        self._overlapping = overlapping
         self.codec = "none"
         self.step_s_by_codec: dict[str, float] = {}
         self.bucket_bytes: Sequence[int] = ()
@@ -107,7 +106,7 @@ class AutoCodec:
             terms_s = sums * nbytes * s_per_byte
             # Among more than two members, the sums of the slices travel in a second phase.
             slices_s = terms_s if len(by_member) > 2 else 0.0
-            late_s = 0.0 if codec == "none" and self._overlaps_exact_sums else slices_s
+            late_s = 0.0 if codec in self._overlapping else slices_s
             early_s = terms_s + slices_s - late_s
             coding_s = max(self._coding_s, sums * exact_bytes * CODING_S_PER_BYTE) if nbytes < exact_bytes else 0.0
             found[codec] = late_s + max(self._member_s(each, early_s, coding_s) for each in by_member)

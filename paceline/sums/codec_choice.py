@@ -44,7 +44,7 @@ class CodecChoice:
         announce: Callable[[str], object],
         hint_flags: str = "",
     ) -> None:
-        self.rule = AutoCodec(sent_bytes, overlaps_exact_sums=True)
+        self.rule = AutoCodec(sent_bytes, overlapping=["none"])
         self.timer = StepTimer(group, device)
         self.is_finished = False
         self.hint = ""

@@ -84,6 +84,9 @@ class _GroupPeers:
     def send_sums(self, bucket: Bucket, by_peer: Mapping[int, Tensors]) -> None:
         self._exchange(dict.fromkeys(by_peer, bucket), by_peer)
 
+    def end_sums(self) -> None:
+        """Every member knows the buckets."""
+
     def receive_terms(self, peer: int) -> Iterator[Tensors]:
         return map(_Incoming.read, self._incoming.pop(peer, []))
 

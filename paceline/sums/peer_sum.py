@@ -5,9 +5,7 @@ a leaf is its own gradient. Terms are added in the order of the ranks, and a ran
 the value that its peers decode. All ranks thus get the same bits, whatever the buckets and the timing.
 """
 
-import functools
-from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -17,7 +15,7 @@ from paceline.model.tensor_bytes import flat
 from paceline.sums.compression import Compression
 from paceline.sums.peers import Bucket, Peers, Tensors
 from paceline.sums.residuals import Key, Residual
-from paceline.sums.schedule import BucketSchedule, sending_order, slice_count
+from paceline.sums.schedule import MIN_BUCKET_BYTES, BucketSchedule, sending_order, slice_count
 from paceline.utils.torch_private import foreach_add, foreach_add_, foreach_copy_, foreach_mul_
 
 WHOLE = 0
@@ -29,6 +27,9 @@ UNCUT = -1
 
 class PeerSum:
     """One rank's part in one sum. Call `send` for each bucket of terms, then `reduce`, and then `gather`.
+
+    Among more than two ranks, `add_arrived` may send some sums before all terms are final, so that both phases travel
+    during the backward pass. A rank that gets a newer term sends the sum again, and the later one counts.
 
     The new residuals are proposed only by `gather`, so a sum that is dropped before leaves no trace. For the same
     reason, a term that is sent again starts from the same residual.
@@ -64,6 +65,10 @@ class PeerSum:
         """By rank, the views of `_totals` that it adds up. It is empty if the terms are not cut."""
         self._present: set[int] = set()
         """The leaves that are known to have a term on any rank."""
+        self._own_parts: Tensors = {}
+        """What this rank adds up of its own latest terms."""
+        self._sent_sums: Tensors = {}
+        """The sums of the latest terms that the peers have been sent, with the values that they decode."""
         if compression is not None:
             compression.take_place(peers.rank, peers.size)
             compression.residuals.join_slices(self._adders, peers.size, UNCUT)
@@ -114,6 +119,27 @@ class PeerSum:
         slices = self._cut(terms)
         by_peer = {peer: self._encode(slices[peer], peer, is_own=False) for peer in sending_order(rank, size)}
         self._peers.send_terms(by_peer, slices[rank])
+        self._own_parts.update(slices[rank])
+        self._outdate(slices[rank])
+
+    def add_arrived(self, held: Mapping[int, Tensors], arrived: Iterable[int]) -> None:
+        """Add up and send the parts of which every rank's term is here, without waiting for the others.
+
+        Args:
+            held: By peer, the latest of its terms that have arrived. They are not changed.
+            arrived: The leaves of which a term has arrived since the previous call.
+        """
+        self._outdate(arrived)
+        own = self._own_parts
+        complete = (own.keys() - self._sent_sums.keys()).intersection(*held.values())
+        ready = [index for index in complete if all(_fit(own[index], each[index]) for each in held.values())]
+        if sum(own[index].nbytes for index in ready) >= MIN_BUCKET_BYTES:
+            terms = {**held, self._peers.rank: own}
+            self._send_sums(_add([{index: terms[rank][index] for index in ready} for rank in sorted(terms)]))
+
+    def _outdate(self, indices: Iterable[int]) -> None:
+        for index in self._sent_sums.keys() & indices:
+            del self._sent_sums[index]
 
     def reduce(self, terms: Tensors, shares: Sequence[float] | None = None) -> None:
         """Wait for the peers' terms, and add them up. If they were cut, start to send this rank's slice of the sum.
@@ -129,7 +155,6 @@ class PeerSum:
             self._totals = self._add_whole_terms(terms, shares)
         else:
             self._totals = self._add_slices(terms, shares)
-            self._send_summed_slices()
 
     def gather(self) -> Tensors:
         """Wait for the peers' slices of the sum, and propose the new residuals.
@@ -154,7 +179,8 @@ class PeerSum:
         self._round_as_sent(terms)
         _weigh(terms, shares, rank)
         totals: Tensors = {}
-        for bucket in self._receive_terms(peer, shares):
+        for bucket in self._peers.receive_terms(peer):
+            _weigh(bucket, shares, peer)
             common = [index for index in bucket if index in terms]
             if common:
                 own = [terms[index] for index in common]
@@ -181,26 +207,25 @@ class PeerSum:
         self._present.update(totals)
         self._slices = self._cut(totals)
 
-        # A fixed order of additions makes the last bits independent of which message arrives first.
-        summed: Tensors = {}
-        for rank in range(self._peers.size):
-            if rank == own_rank:
-                slices = self._slices[rank]
-                _weigh(slices, shares, rank)
-            else:
-                slices = self._receive_slices(rank, shares)
-            common = [index for index in slices if index in summed]
-            if common:
-                foreach_add_([summed[index] for index in common], [slices[index] for index in common])
-            summed = slices | summed  # A leaf that has no sum yet starts it with this slice.
+        by_rank = [
+            self._slices[rank] if rank == own_rank else self._receive_slices(rank) for rank in range(self._peers.size)
+        ]
+        # An early sum has every rank's term, so one that a rank has since dropped, or made sparse, is wrong.
+        in_all = set(self._sent_sums).intersection(*by_rank)
+        self._outdate((self._sent_sums.keys() - in_all) | self._sparse)
+        remaining = [{index: part for index, part in each.items() if index not in self._sent_sums} for each in by_rank]
+        for rank, parts in enumerate(remaining):
+            _weigh(parts, shares, rank)
+        sums = _add(remaining, in_place=True)
 
         # Only other ranks have a term for these.
-        missing = {
-            index: summed[index].new_empty(self._leaves[index].numel()) for index in summed if index not in totals
-        }
+        missing = {index: sums[index].new_empty(self._leaves[index].numel()) for index in sums if index not in totals}
         for rank, slices in self._cut(missing).items():
             self._slices[rank].update(slices)
-        _copy(summed, self._slices[own_rank])
+        # A collective transport needs the same order on all ranks.
+        self._send_sums({index: sums[index] for index in self._slices[own_rank] if index in sums})
+        self._peers.end_sums()
+        _copy(self._sent_sums, self._slices[own_rank])
         return totals | missing
 
     def _cut(self, tensors: Tensors) -> dict[int, Tensors]:
@@ -214,17 +239,12 @@ class PeerSum:
                     by_rank[rank][index] = part
         return by_rank
 
-    def _receive_slices(self, peer: int, shares: Sequence[float] | None) -> Tensors:
+    def _receive_slices(self, peer: int) -> Tensors:
         """Wait for all of a peer's buckets, and return this rank's slice of each of its final terms."""
         latest: Tensors = {}
-        for bucket in self._receive_terms(peer, shares):
+        for bucket in self._peers.receive_terms(peer):
             latest.update(bucket)
         return self._only_final(peer, latest)
-
-    def _receive_terms(self, peer: int, shares: Sequence[float] | None) -> Iterator[Tensors]:
-        for bucket in self._peers.receive_terms(peer):
-            _weigh(bucket, shares, peer)
-            yield bucket
 
     def _only_final(self, peer: int, received: Tensors) -> Tensors:
         final = self._peers.final_terms(peer)
@@ -233,33 +253,31 @@ class PeerSum:
         self._present |= indices
         return {index: term for index, term in received.items() if index in indices}
 
-    def _send_summed_slices(self) -> None:
+    def _send_sums(self, own: Tensors) -> None:
         """This rank's term of its own slice was never compressed, so the residual of that slice is that of the sum."""
         rank = self._peers.rank
-        own = self._slices[rank]
         peers = sending_order(rank, self._peers.size)
+        for index in own:  # The sum may have been compressed when it was sent before, and be exact now.
+            self._new_residuals.pop(self._key(index, rank), None)
         for bucket in self.buckets(own):
-            cut = [index for index in bucket if index not in self._adders]
-            by_peer = {peer: {index: self._slices[peer][index] for index in cut} for peer in peers}
+            like = list(bucket) if self._peers.is_collective else []
+            by_peer = {peer: {index: self._slices[peer][index] for index in like} for peer in peers}
             self._peers.send_sums(self._encode(bucket, rank, is_own=True), by_peer)
         self._round_as_sent(own)
+        self._sent_sums.update(own)
 
     def _receive_summed_slices(self, peer: int, slices: Tensors) -> None:
-        # Every rank knows the same leaves by now, so their number tells when a peer's slices are complete.
-        buckets = self._peers.receive_sums(peer)
-        missing = self._part_counts[peer]
-        while missing:
-            bucket = next(buckets)
-            missing -= len(bucket)
-            for index in bucket.keys() - slices.keys():  # This rank has no term. The tensor is a view of the message.
-                self._totals[index] = bucket.pop(index).clone()
-            _copy(bucket, slices)
+        latest: Tensors = {}
+        for bucket in self._peers.receive_sums(peer):
+            latest.update(bucket)
+        # The peer may have sent others for a sum that it has discarded.
+        final = {index: part for index, part in latest.items() if self._is_added_by(peer, index)}
+        for index in final.keys() - slices.keys():  # This rank has no term. The tensor is a view of the message.
+            self._totals[index] = final.pop(index).clone()
+        _copy(final, slices)
 
-    @functools.cached_property
-    def _part_counts(self) -> list[int]:
-        """By rank, the number of tensors that it adds up."""
-        counts = Counter(map(self._adders.get, self._present))
-        return [counts[rank] + counts[None] for rank in range(self._peers.size)]
+    def _is_added_by(self, rank: int, index: int) -> bool:
+        return index in self._present and self._adders.get(index, rank) == rank
 
     # Compression ------------------------------------------------------------------------------------------------------
 
@@ -274,9 +292,7 @@ class PeerSum:
         compression = self._compression
         if compression is None or not tensors or not self._is_compressed(next(iter(tensors))):
             return Bucket(tensors, values, None)
-        keys = [
-            None if index in self._absent else (index, UNCUT if index in self._adders else part) for index in tensors
-        ]
+        keys = [None if index in self._absent else self._key(index, part) for index in tensors]
         with torch.no_grad():
             carried, source_norms = compression.residuals.carry(keys, values)
             payload, left = sums.encode_terms(compression.codec, values, carried)
@@ -287,16 +303,42 @@ class PeerSum:
             self._payloads.append((list(tensors), payload))
         return Bucket(tensors, [payload], compression.codec)
 
+    def _key(self, index: int, part: int) -> Key:
+        return index, UNCUT if index in self._adders else part
+
     def _round_as_sent(self, tensors: Tensors) -> None:
         """Give this rank's tensors the values that its peers decode. A later bucket replaces an earlier one."""
         for indices, payload in self._payloads:
             assert self._compression is not None
             sums.decode_terms(self._compression.codec, payload, [tensors[index] for index in indices])
+        self._payloads.clear()
+
+
+def _fit(own: Tensor, other: Tensor) -> bool:
+    """A term that has arrived for a discarded sum may have been cut in another way, or be on another device."""
+    return own.shape == other.shape and own.dtype == other.dtype and own.device == other.device
+
+
+def _add(by_rank: Sequence[Tensors], in_place: bool = False) -> Tensors:
+    """Add the ranks' tensors in their order, which makes the last bits independent of which message arrives first.
+
+    Without `in_place`, all ranks have the same leaves, and their tensors stay as they are.
+    """
+    sums: Tensors = {}
+    for rank, parts in enumerate(by_rank):
+        common = [index for index in parts if index in sums]
+        operands = [sums[index] for index in common], [parts[index] for index in common]
+        if rank == 1 and not in_place:
+            sums = dict(zip(common, foreach_add(*operands), strict=True))
+        elif common:
+            foreach_add_(*operands)
+        sums = parts | sums  # A leaf that has no sum yet starts it with this part.
+    return sums
 
 
 def _weigh(tensors: Tensors, shares: Sequence[float] | None, rank: int) -> None:
     """Apply a rank's share. Some devices would fuse it into `add_(values, alpha=share)`, and round differently."""
-    if shares is None:
+    if shares is None or not tensors:
         return
     values = list(tensors.values())
     if values[0].is_cpu:  # There, `foreach_mul_` would round the factor to the tensors' dtype.

@@ -71,5 +71,8 @@ class Peers(Protocol):
     def send_sums(self, bucket: Bucket, by_peer: Mapping[int, Tensors]) -> None:
         """Send all peers this rank's summed slices of some leaves. `by_peer` has the sizes of theirs."""
 
+    def end_sums(self) -> None:
+        """Tell the peers that this rank's sums are final."""
+
     def receive_sums(self, peer: int) -> Iterator[Tensors]:
-        """Yield a peer's buckets of summed slices. The caller stops once it has all of them."""
+        """Yield a peer's buckets of summed slices, until those are final."""

@@ -1,7 +1,7 @@
 """Decide who adds which part of a gradient, in which order the peers are served, and where the buckets end."""
 
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from torch import Tensor
 
@@ -31,11 +31,12 @@ def slice_count(size: int) -> int:
     return size if size > 2 else 1
 
 
-def assign_small_leaves(leaves: Mapping[int, Tensor], size: int) -> dict[int, int]:
+def assign_small_leaves(leaves: Mapping[int, Tensor], size: int, slow_ranks: Collection[int] = ()) -> dict[int, int]:
     """Return for each small leaf the rank that adds up all of it. Only the others are cut into slices.
 
     A slice costs Python time whatever its length, so cutting every leaf would make that time grow with the ranks.
-    Consecutive leaves go to different ranks, so that each bucket uses all links.
+    Consecutive leaves go to different ranks, so that each bucket uses all links. The `slow_ranks` get none, so that
+    their links carry one gradient each way in place of nearly two.
 
     >>> import torch
     >>> assign_small_leaves(dict(enumerate(map(torch.empty, [2, 900, 1, 1, 1, 1]))), 3)
@@ -45,7 +46,7 @@ def assign_small_leaves(leaves: Mapping[int, Tensor], size: int) -> dict[int, in
         return {}
     sizes = {index: leaf.numel() * leaf.itemsize for index, leaf in leaves.items()}
     max_bytes = MAX_IMBALANCE * sum(sizes.values()) / size
-    loads = [(0, rank) for rank in range(size)]
+    loads = [(0, rank) for rank in range(size) if rank not in slow_ranks] or [(0, 0)]
     ranks = {}
     for index, nbytes in sorted(sizes.items()):
         if nbytes <= max_bytes:

@@ -281,6 +281,73 @@ def test_the_tensors_that_a_machine_handles_do_not_grow_with_the_machines(codec,
     assert max(packed.values()) <= 310
 
 
+@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("has_another_pass", [False, True])
+def test_sums_leave_during_the_backward_pass_and_are_replaced_if_one_more_follows(codec, has_another_pass):
+    def script(mesh, sends_early):
+        leaves = {index: nn.Parameter(torch.zeros(8, 4096)) for index in range(96)}
+        total = LinkSum(LinkChannel(mesh), "gradients")
+        total.compression.use(codec)
+
+        def one_pass(seed, indices):
+            generator = torch.Generator().manual_seed(seed)
+            sum((leaves[index] * torch.randn(8, 4096, generator=generator)).sum() for index in indices).backward()
+
+        early = set()
+        for step in range(2):
+            if mesh.is_leader:  # The others' terms are here when its pass begins.
+                mesh.barrier("the others' passes")
+            with total.collecting(leaves, is_last=sends_early):
+                one_pass(10 * step + mesh.rank, leaves)
+            early |= total._sum._sent_sums.keys()
+            if not mesh.is_leader:
+                mesh.barrier("the others' passes")
+            if has_another_pass and mesh.rank == 1:
+                with total.collecting(leaves, is_last=sends_early):
+                    one_pass(99, range(0, 96, 5))
+            total.finish(1)
+            total.compression.residuals.commit()
+        assert not mesh.is_leader or (len(early) > 15) == sends_early
+        return [leaf.grad for leaf in leaves.values()]
+
+    expected = Network(4).run(lambda mesh: script(mesh, sends_early=False))[0]
+    torch.testing.assert_close(Network(4).run(lambda mesh: script(mesh, True)), [expected] * 4, rtol=0, atol=0)
+
+
+def test_a_leaf_that_is_unfrozen_within_a_step_keeps_a_term_that_came_before():
+    def script(mesh):
+        leaves = {index: nn.Parameter(torch.zeros(100_000)) for index in range(2)}
+        total = LinkSum(LinkChannel(mesh), "gradients")
+        total.include({0: leaves[0]})
+        if mesh.is_leader:
+            mesh.barrier("the others' passes")
+            with total.collecting({0: leaves[0]}, is_last=True):
+                leaves[0].sum().backward()
+            total.include(leaves)
+        else:
+            with total.collecting(leaves, is_last=True):
+                (leaves[0] + leaves[1]).sum().backward()
+            mesh.barrier("the others' passes")
+        total.finish(3)
+        return [leaf.grad.unique().tolist() for leaf in leaves.values()]
+
+    assert Network(3).run(script) == [[[3], [2]]] * 3
+
+
+def test_a_slow_link_carries_one_gradient_each_way():
+    def script(mesh):
+        leaves = {index: nn.Parameter(torch.zeros(8, 256)) for index in range(300)}
+        total = LinkSum(LinkChannel(mesh), "gradients")
+        total.slow_ranks = {2}
+        with total.collecting(leaves, is_last=True):
+            sum(leaf.sum() for leaf in leaves.values()).backward()
+        total.finish(1)
+        return {leaf.grad.unique().item() for leaf in leaves.values()}
+
+    assert (network := Network(8)).run(script) == [{8}] * 8
+    assert max(network.sent_bytes[2], network.received_bytes[2]) < 1.02 * 300 * 8 * 256 * 4
+
+
 def test_residuals_of_slices_continue_as_that_of_a_whole_leaf():
     """Release 0.4.0 has cut every leaf among three or more machines."""
     compression = Compression("int4")

@@ -12,11 +12,13 @@ from paceline.errors import ModelError
 from paceline.machines.choice.frozen_models import FrozenModels
 from paceline.machines.choice.kinds.base import Setting
 from paceline.machines.choice.kinds.table import KINDS
+from paceline.machines.choice.links import slow_ranks
 from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.recompute import choose_blocks, recompute_blocks
 from paceline.split.pipeline.stage_assignment import assign_by_memory
+from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.memory import MARGINS
 from paceline.split.sharing.messages import LinkChannel
 from paceline.split.sharing.shared_model import WayRunner
@@ -172,6 +174,10 @@ class Arrangement:
         KINDS[way.kind].on_chosen(self._runner_of(way), chosen, profile)
         self.arrange(way)
         self.follow_codec(chosen)
+        total = self._shared.gradients.total
+        # The machine that adds up a gradient decides how it is rounded, and fixed bits promise a repeatable run.
+        if isinstance(total, LinkSum) and self._setting.job.sum_codec in ("none", "auto"):
+            total.slow_ranks = slow_ranks(profile.of_ranks(way.members).links)
         if chosen.load > MARGINS[0] / 2 or way.recomputes:
             self._memory.set_tight()
         self.on_adopted()

@@ -4,6 +4,7 @@ import functools
 import math
 from collections.abc import Mapping, Sequence
 from itertools import combinations
+from statistics import median
 from typing import NamedTuple
 
 from paceline.links.link_probe import probe_link
@@ -67,6 +68,20 @@ def _measure_link(mesh: LinkMesh, peer: int, sizes: Sequence[int]) -> Link:
     bytes_per_s, round_trip_s = probe_link(echo, sizes, near_s=NEAR_ECHO_S)
     mesh.post(peer, TOPIC, b"")
     return Link(round_trip_s / 2, 8 * bytes_per_s)
+
+
+def slow_ranks(links: Sequence[Sequence[Link]]) -> set[int]:
+    """Return the ranks whose best link is much slower than that of most others.
+
+    >>> fast, slow = Link(0, 1e9), Link(0, 1e8)
+    >>> slow_ranks([[Link(), fast, slow], [fast, Link(), slow], [slow, slow, Link()]])
+    {2}
+    """
+    best = [
+        max((link.bits_per_s for peer, link in enumerate(own) if peer != rank), default=0.0)
+        for rank, own in enumerate(links)
+    ]
+    return {rank for rank, bits_per_s in enumerate(best) if NOISE * bits_per_s < median(best)}
 
 
 def order_stages(

@@ -54,7 +54,7 @@ class SumCompression:
         self._is_automatic = codec == "auto"
         self._compression = total.compression
         self._meter = total.peers.meter
-        self._auto = AutoCodec({})
+        self._auto = AutoCodec({}, overlapping=AUTO_CODECS)
         self._trained: list[int] = []
         self._may_compress = True
         self._total = total

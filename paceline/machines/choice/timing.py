@@ -53,15 +53,14 @@ def relative_work(profile: Profile, way: Way) -> float:
     )
 
 
-def sent_gradients(way: Way) -> tuple[float, float]:
-    """Return how many gradients a machine sends as terms during its last pass, and as sums after it."""
-    size = len(way.ranks)
-    return (size - 1, 0) if size <= 2 else (1 - 1 / size, 1 - 1 / size)
+def sent_gradients(way: Way) -> float:
+    """Return how many gradients a machine sends in a sum, as terms and as sums of slices."""
+    return 2 * (1 - 1 / len(way.ranks))
 
 
 def sending_s(profile: Profile, way: Way) -> float:
     """Return a processor's time to compress, send and add the gradients of one sum."""
-    nbytes = sum(sent_gradients(way)) * profile.total("trained_bytes")
+    nbytes = sent_gradients(way) * profile.total("trained_bytes")
     coding_s = nbytes * CODING_S_PER_BYTE if profile.sum_share < 1 else 0.0
     return coding_s + nbytes * profile.sum_share * SEND_S_PER_BYTE
 
@@ -73,8 +72,7 @@ def gradients_sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, ex
     """
     backward = sum(backward_share(layer, way.recomputes) for layer in profile.layers)
     ready_s = sent_s = end_s - pass_s * backward
-    terms, sums = (count * profile.sum_share for count in sent_gradients(way))
-    byte_s = terms * send_s(profile, way, 1, 0)
+    byte_s = sent_gradients(way) * profile.sum_share * send_s(profile, way, 1, 0)
     due = 0.5
     for layer in reversed(profile.layers):
         ready_s += pass_s * backward_share(layer, way.recomputes)
@@ -83,5 +81,5 @@ def gradients_sent_s(profile: Profile, way: Way, end_s: float, pass_s: float, ex
             ready_s = max(ready_s, sent_s)
             due = due % 1
         sent_s = max(sent_s, ready_s) + layer.trained_bytes * byte_s
-    sums_s = send_s(profile, way, sums * profile.total("trained_bytes"), int(sums > 0))
+    sums_s = send_s(profile, way, 0, int(len(way.ranks) > 2))  # The last sums follow the last terms.
     return sent_s + profile.outer.trained_bytes * byte_s + sums_s

@@ -41,7 +41,7 @@ def busy_s(arrivals: Sequence[Arrival], previous_s: float = -math.inf) -> float:
 
 
 class LinkMeter:
-    """Sends a time stamp behind each bucket of terms, and notes when the peers' stamps arrive.
+    """Sends a time stamp behind each bucket, and notes when the peers' stamps arrive.
 
     Attributes:
         is_on: Whether to measure. All machines change it together.
@@ -67,12 +67,12 @@ class LinkMeter:
         """Return a time in seconds that stands still while this machine waits for others."""
         return time.perf_counter() - self._mesh.waited_s
 
-    def post(self, peer: int, topic: str, bucket: Bytes) -> None:
-        """Send a bucket of terms."""
+    def post(self, peer: int, topic: str, bucket: Bytes, begins_sum: bool = True) -> None:
+        """Send a bucket. Only one of terms `begins_sum`, if it is the first."""
         if not self.is_on:
             self._mesh.post(peer, topic, bucket)
             return
-        if self._sending_since_s is None:
+        if self._sending_since_s is None and begins_sum:
             self._sending_since_s = self._read_clock()
             for each in self._mesh.peers:
                 self._post_stamp(each, time.perf_counter(), 0)

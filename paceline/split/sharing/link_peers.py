@@ -10,6 +10,7 @@ messages to a peer may be:
 """
 
 import functools
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
@@ -60,6 +61,8 @@ class LinkPeers:
     Attributes:
         leaves: Those of the current sum. An arriving tensor goes to its leaf's device.
         manifests: Those that have arrived for the current sum, by peer.
+        held: By peer, the latest of its terms that `take_arrived` has taken. They outlast a discarded sum, as those
+            that are still on the link do.
         meter: Posts buckets through the mesh, and times them on the links once it is turned on.
     """
 
@@ -68,12 +71,16 @@ class LinkPeers:
     def __init__(self, mesh: LinkMesh, topic: str) -> None:
         self.leaves: Mapping[int, Tensor] = {}
         self.manifests: dict[int, Manifest] = {}
+        self.held = defaultdict[int, Tensors](dict)
         self.meter = LinkMeter(mesh)
         self._mesh = mesh
         self._topic = topic
         self._manifest_topic = f"the last {topic}"
         self._sums_topic = f"the summed {topic}"
-        self._passes = 0
+        self._passes: int | None = None
+        """Those that the current sum covers on this machine, once its terms are final."""
+        self._taken = Counter[int]()
+        """By peer, the buckets that have been taken since its previous manifest."""
 
     @property
     def rank(self) -> int:
@@ -102,28 +109,61 @@ class LinkPeers:
             self.manifests[peer] = msgspec.msgpack.decode(payload, type=Manifest)
         return self.manifests.get(peer)
 
+    def take_arrived(self) -> set[int]:
+        """Add the buckets that have arrived to `held`, without waiting. Return their leaves."""
+        arrived: set[int] = set()
+        for peer in self._mesh.peers:
+            held = self.held[peer]
+            while (bucket := self._take_bucket(peer)) is not None:
+                held.update(bucket)
+                arrived.update(bucket)
+        return arrived
+
+    def wait_for_terms(self) -> bool:
+        """Wait until a peer has sent more, and return True. Return False at once if all terms have been taken."""
+        awaited = [peer for peer in self._mesh.peers if not self._has_all_terms(peer)]
+        if awaited:
+            self._wait_for_news(awaited)
+        return bool(awaited)
+
     def receive_terms(self, peer: int) -> Iterator[Tensors]:
+        # A peer that is further on may have sent the term of a leaf that the script had yet to unfreeze here.
+        held = self.held.pop(peer, {})
+        yield {index: term.to(self.leaves[index].device) for index, term in held.items() if index in self.leaves}
+        while not self._has_all_terms(peer):
+            self._wait_for_news([peer])
+            if (bucket := self._take_bucket(peer)) is not None:
+                yield bucket
+        del self._taken[peer]
+
+    def _take_bucket(self, peer: int) -> Tensors | None:
+        # A link keeps its order. So if a bucket is of the next sum, the manifest is here by the time that it is seen.
+        if not self._mesh.has_message(peer, self._topic) or self._has_all_terms(peer):
+            return None
+        self._taken[peer] += 1
+        return _unpack(self._mesh.take(peer, self._topic), self.leaves)
+
+    def _has_all_terms(self, peer: int) -> bool:
+        """Only the manifest says how many buckets there are. It may come before the last ones."""
+        manifest = self.find_manifest(peer)
+        if manifest is None:
+            return False
+        if self._passes is not None and manifest.passes != self._passes:
+            self._mesh.fail_diverged(self._unequal_passes_error(peer, manifest))
+        return self._taken[peer] == manifest.buckets
+
+    def _wait_for_news(self, peers: Sequence[int]) -> None:
         mesh = self._mesh
+        topics = [(peer, self._topic) for peer in peers]
+        topics += [(peer, self._manifest_topic) for peer in peers if peer not in self.manifests]
+        mesh.wait(lambda: any(mesh.has_message(*each) for each in topics))
 
-        def has_news() -> bool:
-            has_manifest = peer in self.manifests or mesh.has_message(peer, self._manifest_topic)
-            return has_manifest or mesh.has_message(peer, self._topic)
-
-        # Only the manifest says how many buckets there are, so the first loop takes buckets until it has come, and the
-        # second takes the rest. A link keeps its order, so a bucket ahead of the manifest cannot be of the next sum.
-        received = 0
-        while True:
-            mesh.wait(has_news)
-            manifest = self.find_manifest(peer)
-            if manifest is not None:
-                break
-            yield _unpack(mesh.take(peer, self._topic), self.leaves)
-            received += 1
-
-        if manifest.passes != self._passes:
-            mesh.fail_diverged(self._unequal_passes_error(peer, manifest))
-        for _ in range(manifest.buckets - received):
-            yield _unpack(mesh.take(peer, self._topic), self.leaves)
+    def forget_sum(self) -> None:
+        """End the current sum. If it is discarded before its manifest, those of faster peers are for the next one."""
+        self.leaves = {}
+        if self._passes is not None:
+            self.manifests = {}
+        self._passes = None
 
     def _unequal_passes_error(self, peer: int, manifest: Manifest) -> ScriptError:
         mesh = self._mesh
@@ -142,11 +182,15 @@ class LinkPeers:
     def send_sums(self, bucket: Bucket, by_peer: Mapping[int, Tensors]) -> None:
         payload = _pack(bucket)
         for peer in by_peer:
-            self._mesh.post(peer, self._sums_topic, payload)
+            self.meter.post(peer, self._sums_topic, payload, begins_sum=False)
+
+    def end_sums(self) -> None:
+        for peer in self._mesh.peers:
+            self._mesh.post(peer, self._sums_topic, b"")
 
     def receive_sums(self, peer: int) -> Iterator[Tensors]:
-        while True:
-            yield _unpack(self._mesh.take(peer, self._sums_topic), self.leaves)
+        while payload := self._mesh.take(peer, self._sums_topic):
+            yield _unpack(payload, self.leaves)
 
 
 class _Contents(msgspec.Struct, array_like=True):
@@ -198,6 +242,6 @@ def _unpack(payload: Bytes, leaves: Mapping[int, Tensor]) -> Tensors:
     def tensors_on(device: torch.device) -> Sequence[Tensor]:
         return read_bucket(raw.to(device), codec, dtype_of(contents.dtype), contents.lengths)
 
-    devices = {index: leaves[index].device for index in contents.indices if index in leaves}
+    devices = {index: leaves[index].device if index in leaves else raw.device for index in contents.indices}
     parts = {device: tensors_on(device) for device in set(devices.values())}
-    return {index: parts[devices[index]][at] for at, index in enumerate(contents.indices) if index in devices}
+    return {index: parts[devices[index]][at] for at, index in enumerate(contents.indices)}

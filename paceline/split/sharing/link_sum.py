@@ -9,7 +9,7 @@ steps, it calls the base class's `finish` on every machine. That calls `_totals`
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -24,7 +24,7 @@ from paceline.split.sharing.sum_check import Samples, SumCheck
 from paceline.sums.compression import Compression
 from paceline.sums.peer_sum import PeerSum
 from paceline.sums.residuals import is_reset
-from paceline.sums.schedule import BucketSchedule, assign_small_leaves
+from paceline.sums.schedule import BucketSchedule, assign_small_leaves, slice_count
 from paceline.utils.program_line import program_line
 from paceline.utils.torch_private import post_accumulate_grad_hooks
 
@@ -47,6 +47,7 @@ class LinkSum(GradientSum):
         peers: The transport.
         compression: The codec and its error feedback. It begins exact.
         may_compress: Returns whether the codec applies to the sum that begins now.
+        slow_ranks: The ranks whose links should carry as little as possible. All machines change it together.
         check: Verifies the exact sums, if it is set.
     """
 
@@ -57,6 +58,7 @@ class LinkSum(GradientSum):
         self.peers = LinkPeers(channel.mesh, topic)
         self.compression = Compression()
         self.may_compress: Callable[[], bool] = lambda: True
+        self.slow_ranks: Collection[int] = ()
         self.check: SumCheck | None = None
         self._own_samples: Samples = {}
         self._mesh = channel.mesh
@@ -112,7 +114,7 @@ class LinkSum(GradientSum):
         """Start a sum. The leaves still show the gradients that the script has left in them."""
         is_exact = self.compression.is_exact or not self.may_compress()
         self.peers.leaves = self._leaves
-        adders = assign_small_leaves(leaves, self._mesh.size)
+        adders = assign_small_leaves(leaves, self._mesh.size, self.slow_ranks)
         self._sum = PeerSum(self.peers, self._leaves, None if is_exact else self.compression, adders=adders)
         residuals = self.compression.residuals
         if is_exact:
@@ -136,8 +138,7 @@ class LinkSum(GradientSum):
         """Forget the current sum, because it is finished or no longer wanted."""
         super().discard()
         self._sum = PeerSum(self.peers, {})  # The old one holds tensors.
-        self.peers.leaves = {}
-        self.peers.manifests = {}
+        self.peers.forget_sum()
         if self.check is not None:
             self.check.end()
         self._own_samples = {}
@@ -154,6 +155,8 @@ class LinkSum(GradientSum):
             return super()._totals(passes, meanwhile)
         self._send_rest(passes)
         meanwhile()
+        while self._add_arrived() and self.peers.wait_for_terms():
+            pass
         self._sum.reduce({index: term.detach().to_dense() for index, term in self._terms.items()})
         totals = self._sum.gather()
 
@@ -175,9 +178,19 @@ class LinkSum(GradientSum):
             device = next(iter(bucket.values())).device
             began_s = read_clock(device)
             self._sum.send(bucket)
+            self._add_arrived()
             self.busy_s += time.perf_counter() - began_s
             self._early_buckets += 1
         self._sent.update(terms)
+
+    def _add_arrived(self) -> bool:
+        """Send the sums whose terms are all here. Return False if the machines swap whole terms, and send no sums."""
+        if slice_count(self._mesh.size) == 1:
+            return False
+        with torch.no_grad():
+            arrived = self.peers.take_arrived()
+            self._sum.add_arrived(self.peers.held, arrived)
+        return True
 
     def _send_rest(self, passes: int) -> None:
         """Send the manifest, and then the terms that no backward pass has sent."""
