@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from paceline.codecs import parse, sums
@@ -36,6 +37,12 @@ class Compression:
     @property
     def is_exact(self) -> bool:
         return self.name == "none"
+
+    @property
+    def sent_share(self) -> float:
+        """The share of a large float32 gradient's bytes that the codec sends."""
+        large = torch.empty(1024, 1024, device="meta")
+        return sums.sent_bytes(self.name, [large]) / large.nbytes
 
     def applies(self, index: int, leaf: Tensor) -> bool:
         """Return whether the codec compresses the gradient of the leaf with this index."""

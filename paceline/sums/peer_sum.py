@@ -53,6 +53,7 @@ class PeerSum:
         self._peers = peers
         self._leaves = leaves
         self._compression = compression
+        self._sent_share = 1.0 if compression is None else compression.sent_share
         self._absent = absent
         self._adders = adders or {}
         self._sparse: set[int] = set()
@@ -75,11 +76,15 @@ class PeerSum:
 
     # Buckets ----------------------------------------------------------------------------------------------------------
 
+    def schedule(self, tensors: Iterable[Tensor]) -> BucketSchedule:
+        """Return what decides where the buckets of these tensors end."""
+        return BucketSchedule(tensors, self._peers.size, self._sent_share)
+
     def buckets(self, tensors: Mapping[int, Tensor]) -> list[Tensors]:
         """Divide finished tensors into buckets, so that a peer can work on one while the next travels."""
         if self._peers.is_collective:  # Its caller takes a sum for each bucket.
             return self.split_by_format(tensors)
-        schedule = BucketSchedule(tensors.values(), self._peers.size)
+        schedule = self.schedule(tensors.values())
         buckets: list[Tensors] = []
         current: Tensors = {}
         for index, tensor in tensors.items():
@@ -133,7 +138,7 @@ class PeerSum:
         own = self._own_parts
         complete = (own.keys() - self._sent_sums.keys()).intersection(*held.values())
         ready = [index for index in complete if all(_fit(own[index], each[index]) for each in held.values())]
-        if sum(own[index].nbytes for index in ready) >= MIN_BUCKET_BYTES:
+        if sum(own[index].nbytes for index in ready) * self._sent_share >= MIN_BUCKET_BYTES:
             terms = {**held, self._peers.rank: own}
             self._send_sums(_add([{index: terms[rank][index] for index in ready} for rank in sorted(terms)]))
 

@@ -66,12 +66,15 @@ def sending_order(rank: int, size: int) -> list[int]:
 
 
 class BucketSchedule:
-    """Decides where the buckets of `size` ranks end, while the gradients of `tensors` arise in any order."""
+    """Decides where the buckets of `size` ranks end, while the gradients of `tensors` arise in any order.
 
-    def __init__(self, tensors: Iterable[Tensor], size: int) -> None:
+    A codec sends only the `sent_share` of their bytes. Each bucket costs as much Python time as without it.
+    """
+
+    def __init__(self, tensors: Iterable[Tensor], size: int, sent_share: float = 1.0) -> None:
         total_bytes = sum([each.numel() * each.itemsize for each in tensors])
         self._ends = [share * total_bytes for share in BUCKET_ENDS]
-        self._min_bytes = MIN_BUCKET_BYTES * slice_count(size)
+        self._min_bytes = MIN_BUCKET_BYTES * slice_count(size) / sent_share
         self._seen_bytes = 0
         self._end = self._next_end()
 

@@ -24,7 +24,7 @@ from paceline.split.sharing.sum_check import Samples, SumCheck
 from paceline.sums.compression import Compression
 from paceline.sums.peer_sum import PeerSum
 from paceline.sums.residuals import is_reset
-from paceline.sums.schedule import BucketSchedule, assign_small_leaves, slice_count
+from paceline.sums.schedule import assign_small_leaves, slice_count
 from paceline.utils.program_line import program_line
 from paceline.utils.torch_private import post_accumulate_grad_hooks
 
@@ -86,7 +86,7 @@ class LinkSum(GradientSum):
             return
 
         indices = {id(leaf): index for index, leaf in leaves.items()}
-        schedule = BucketSchedule(leaves.values(), self._mesh.size)
+        schedule = self._sum.schedule(leaves.values())
         ready: dict[int, Tensor] = {}
 
         def on_gradient(leaf: Tensor) -> None:
