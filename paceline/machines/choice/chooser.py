@@ -220,7 +220,9 @@ class Chooser:
             return step_watch.corrected(profile, way, observed)
         # The machines may have become slower for a whole batch too.
         profile.machines = [replace(each, whole_s=0.0) for each in profile.machines]
-        return with_links(step_watch.corrected(profile, way, observed), measure_links(self._mesh))
+        corrected = step_watch.corrected(profile, way, observed)
+        # Measuring stops the training for a round with each machine.
+        return with_links(corrected, measure_links(self._mesh)) if self._watch.may_links_differ else corrected
 
     def on_codec_change(self) -> None:
         """Judge the way only by steps with the new codec. Slower ones might make a machine leave for good."""

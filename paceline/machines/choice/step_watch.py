@@ -108,6 +108,8 @@ class StepWatch:
         self._reference: list[StepTimes] | None = None
         self._insists = self.has_changed = False
         """Whether the latest review has another cause than that the way is new."""
+        self.may_links_differ = False
+        """Whether a change in the links may be that cause."""
 
     def drop_window(self) -> None:
         """Forget the steps since the last review, because the gradient sum has another codec now."""
@@ -145,6 +147,7 @@ class StepWatch:
             if not (self._insists or has_lost_gain or _has_changed(self._reference, observed)):
                 return None
             self.has_changed = True
+            self.may_links_differ = _has_waiting_changed(self._reference, observed)
             self.measured_s = {}
             self._window_s = min(2 * self._window_s, MAX_WINDOW_S)
         self._reference = observed
@@ -164,6 +167,12 @@ def family(way: Way) -> Way:
 
 def is_alike(way: Way, other: Way) -> bool:
     return family(way) == family(other)
+
+
+def _has_waiting_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
+    """The slowest machine waits only for the link, so the shortest wait shows whether that may have changed."""
+    change_s = min(each.waited_s for each in now) - min(each.waited_s for each in before)
+    return abs(change_s) > abs(now[0].step_s - before[0].step_s) / 4
 
 
 def _has_changed(before: Sequence[StepTimes], now: Sequence[StepTimes]) -> bool:
