@@ -15,6 +15,7 @@ from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
 from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
+from paceline.sums.compression import Compression
 
 logger = logging.getLogger(__name__)
 
@@ -168,7 +169,10 @@ class SumCompression:
     # Checkpoints ------------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
-        return {"sum_codec": self._compression.name, "feedback": self._compression.state_dict()}
+        # Every machine's residuals stop the training while they travel to the leader. They only make a resumed run
+        # repeat the bits of an uninterrupted one, which "auto" does not promise.
+        saved = Compression() if self._is_automatic else self._compression
+        return {"sum_codec": self._compression.name, "feedback": saved.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         codec = state["sum_codec"].replace("8bit", "int8")  # Release 0.4.0 has stored that spelling.
