@@ -471,3 +471,13 @@ def missing_names() -> list[str]:
 def check_torch() -> None:
     """Print one notice if PyTorch lacks a private name, or if its version is untested."""
     TORCH.check(also_missing=missing_names())
+
+
+def new_loader_iterator(loader: Any) -> Any:
+    """Return a new iterator of PyTorch's own, as a DataLoader's `__iter__` creates it."""
+    return type(loader)._get_iterator(loader)
+
+
+def replace_loader_iterator(loader: Any, create: Callable[[], Any]) -> None:
+    """Let one DataLoader's `__iter__` call `create` whenever it needs a new iterator."""
+    vars(loader)["_get_iterator"] = create

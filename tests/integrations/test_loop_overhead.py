@@ -1,5 +1,6 @@
 """A usual step of each loop that offers no whole batches: its forward passes overlap, and our calls are few."""
 
+import functools
 import sys
 from collections import Counter
 
@@ -68,10 +69,10 @@ class StepCounter:
             assert self.counts["ours"] < MAX_CALLS
 
 
-def with_accelerate(worker, model, counter):
+def with_accelerate(worker, model, counter, processes=0):
     counter.early_rank = 0
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    loader = DataLoader(rows(2 * PASSES * STEPS), 2)
+    loader = DataLoader(rows(2 * PASSES * STEPS), 2, num_workers=processes)
     accelerator = Accelerator(worker, cpu=True, gradient_accumulation_steps=PASSES) if worker else None
     if accelerator:
         model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
@@ -136,14 +137,20 @@ class Module(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), 0.01)
 
 
-def with_lightning(worker, model, counter):
+def with_lightning(worker, model, counter, processes=0):
     counter.early_rank = 0
     strategy = PacelineStrategy(worker) if worker else "auto"
     trainer = lightning.Trainer(strategy=strategy, max_epochs=1, accumulate_grad_batches=PASSES, **QUIET)
-    trainer.fit(Module(model, counter.after_step), DataLoader(rows(2 * PASSES * STEPS), 2))
+    trainer.fit(Module(model, counter.after_step), DataLoader(rows(2 * PASSES * STEPS), 2, num_workers=processes))
 
 
-LOOPS = {"accelerate": with_accelerate, "own loss": with_own_loss, "lightning": with_lightning}
+LOOPS = {
+    "accelerate": with_accelerate,
+    "own loss": with_own_loss,
+    "lightning": with_lightning,
+    "accelerate with loader processes": functools.partial(with_accelerate, processes=1),
+    "lightning with loader processes": functools.partial(with_lightning, processes=1),
+}
 
 
 def train(worker):

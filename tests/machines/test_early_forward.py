@@ -18,6 +18,7 @@ from paceline.protocol.findings import Precaution
 from paceline.split.sharing import delays, snapshots
 from paceline.store.checkpoints import failed_checks
 from paceline.train.data.preview import BatchPreview
+from paceline.train.data.read_ahead import ReadAhead
 from tests.machines.pool import assert_weights
 from tests.machines.test_accumulation import CLASSES, Model, Probe, on_machines, train
 
@@ -412,6 +413,32 @@ def test_a_preview_leaves_the_loop_its_batches(kind):
     torch.testing.assert_close(batches, read(kind, previews=False)[0], rtol=0, atol=0)
     assert all(torch.equal(shown[number], batch) for number, batch in enumerate(batches) if number in shown)
     assert bool(shown) == (kind in (Pure, CountsLate, Raises))
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("kind", [Augments, Raises])
+def test_reading_ahead_leaves_the_loop_its_batches_and_its_exception(kind, is_persistent):
+    def read_twice(previews):
+        torch.manual_seed(0)
+        options = {"num_workers": 1, "persistent_workers": is_persistent, "multiprocessing_context": "fork"}
+        loader = DataLoader(torch.utils.data.Subset(kind(), range(22)), 2, **options)
+        preview = ReadAhead(loader) if previews else None
+        seen, shown = [], {}
+        for _ in range(2):
+            try:
+                for number, batch in enumerate(loader, start=1):
+                    seen.append(batch)
+                    if preview:
+                        preview.on_batch(batch, number)
+                        if (coming := preview(3)) is not None:
+                            shown[len(seen) + 2] = coming
+            except OSError:
+                seen.append(torch.zeros(1))
+        assert len(shown) > 10 or not previews
+        assert all(seen[index] is batch for index, batch in shown.items())
+        return seen
+
+    torch.testing.assert_close(read_twice(previews=True), read_twice(previews=False), rtol=0, atol=0)
 
 
 def test_a_quick_comparison_covers_all_but_the_layers_of_libraries():

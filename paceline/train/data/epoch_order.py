@@ -239,10 +239,17 @@ def copy_loader(loader: Any) -> tuple[Any, DataLoader[Any]]:
     raise DataError(f"{type(loader).__name__} holds no DataLoader", "give a DataLoader or an iterable of batches")
 
 
-def consume_base_seed(loader: Any, is_first: bool) -> None:
-    """Draw the seed that a DataLoader draws at the start of an epoch, because its sampler may share the generator."""
+def inner_loader(loader: Any) -> DataLoader[Any]:
+    """Return the DataLoader that a wrapper such as Hugging Face's holds, or else the loader itself."""
     while "batch_sampler" not in vars(loader):
         loader = next(member for member in vars(loader).values() if isinstance(member, DataLoader))
+    found: DataLoader[Any] = loader
+    return found
+
+
+def consume_base_seed(loader: Any, is_first: bool) -> None:
+    """Draw the seed that a DataLoader draws at the start of an epoch, because its sampler may share the generator."""
+    loader = inner_loader(loader)
     if loader.generator is not None and (is_first or not loader.persistent_workers):
         torch.empty((), dtype=torch.int64, device=loader.generator.device).random_(generator=loader.generator)
 

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from paceline.model import trees
 from paceline.model.passes.model_state import ModelState
 from paceline.train import rng_state
-from paceline.train.data.epoch_order import copy_loader
+from paceline.train.data.epoch_order import inner_loader
 
 logger = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class BatchPreview:
     """Shows the batches of a map-style loader from the current one on. Call `on_batch` with each that the loop gets."""
 
     def __init__(self, loader: Any) -> None:
-        self._loader = copy_loader(loader)[1]
+        self._loader = inner_loader(loader)
         # The copies of the dataset in a loader's processes cannot be watched.
         self._is_possible = not self._loader.num_workers and self._loader.batch_sampler is not None
         self._is_repeatable = False

@@ -26,10 +26,11 @@ from paceline.model.trees import count_examples, has_padding
 from paceline.protocol.dispatch.batch_dispatcher import MIN_SPLIT_BATCH
 from paceline.train.data.batch_sources import SEEDS_PER_JOB
 from paceline.train.data.epoch_draws import EpochDraws
-from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest
+from paceline.train.data.epoch_order import Sampling, consume_base_seed, digest, inner_loader
 from paceline.train.data.loader_state import LoaderBookmarks
 from paceline.train.data.loader_views import LoaderView, drawing_from, listed_sampling
 from paceline.train.data.preview import BatchPreview
+from paceline.train.data.read_ahead import ReadAhead
 from paceline.train.data.shared_stream import read_shared, rounds
 from paceline.train.lockstep.steps import BatchInfo, Lockstep
 from paceline.train.resume.sampler_state import SamplerState
@@ -127,14 +128,16 @@ class ShardReader(LoaderWrapper):
         """The items in a global batch. They are whole batches for a stream or a custom batch sampler."""
         self._order: Sequence[Any] = ()
         """A listed loader's items in this epoch."""
-        self._preview: BatchPreview | None = None
+        self._preview: BatchPreview | ReadAhead | None = None
 
         sampling = listed_sampling(loader)
         if sampling is not None:
-            self._preview = BatchPreview(loader) if job.is_pooled else None
             # A copy of the loader takes its indices from `_indices` in place of its sampler.
             self._loader = drawing_from(loader, sampling, self._indices)
             self._sampling = sampling
+            if job.is_pooled:
+                inner = inner_loader(self._loader)
+                self._preview = ReadAhead(inner) if ReadAhead.serves(inner) else BatchPreview(loader)
             self.sampler_state = SamplerState(sampling.sampler, loader.dataset)
             self._global_batch = sampling.batch if split_batches else sampling.batch * world
         self._check_global_batch(split_batches)
@@ -187,14 +190,22 @@ class ShardReader(LoaderWrapper):
                 number=number,
             )
             self.pending.append(info)
-            if self._preview is not None:
-                self._preview.on_batch(batch, functools.partial(self._indices_after, number))
-                self._lockstep.loop.show_batches(self._preview)
+            self._show_batches(batch, number, loaded)
             yield batch
         # A loop that reads ahead may train on this pass's last batches after it has opened the next pass. One that has
         # taken up none of them, as in `list(loader)`, has only looked at the data.
         has_taken_up_batch = len(self.pending) < loaded
         self._may_train_on_pending = has_taken_up_batch
+
+    def _show_batches(self, batch: Any, number: int, loaded: int) -> None:
+        """Offer the batches from this one on. It has this `number` in the epoch, and is the last of those `loaded`."""
+        if self._preview is None:
+            return
+        if isinstance(self._preview, ReadAhead):
+            self._preview.on_batch(batch, loaded)
+        else:
+            self._preview.on_batch(batch, functools.partial(self._indices_after, number))
+        self._lockstep.loop.show_batches(self._preview)
 
     def _agree_on_data(self) -> None:
         """Give all workers the same seed, and check that they have the same dataset. Each is done only once."""
