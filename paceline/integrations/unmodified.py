@@ -6,7 +6,7 @@ integrations are imported only when a constructor is called, because most proces
 
 import contextlib
 import functools
-import importlib
+import pkgutil
 from collections.abc import Callable
 from typing import Any
 
@@ -15,12 +15,11 @@ from paceline.launching.program import host_gpus
 
 
 def _patch_class(base: Any, chooser: str) -> None:
-    """Let `base` and its subclasses make instances of the class that a function of `drop_in.py` returns for them."""
+    """Let `base` and its subclasses make instances of the class that `chooser`, a module:function, returns for them."""
 
     @functools.wraps(base.__init__)  # Libraries read the signature.
     def new(cls: type, /, *args: Any, **kwargs: Any) -> Any:
-        drop_in = importlib.import_module("paceline.integrations.huggingface.drop_in")
-        return object.__new__(getattr(drop_in, chooser)(cls))
+        return object.__new__(pkgutil.resolve_name(f"paceline.integrations.huggingface.{chooser}")(cls))
 
     base.__new__ = staticmethod(new)
 
@@ -79,8 +78,8 @@ PATCHES: dict[str, Callable[[Any], None]] = {
     "transformers.training_args": _patch_arguments,
     "lightning_utilities.core.rank_zero": _close_rank_zero_only,
     "transformers.modeling_utils": _patch_loading,
-    "transformers.trainer": lambda module: _patch_class(module.Trainer, "trainer_class"),
-    "accelerate.accelerator": lambda module: _patch_class(module.Accelerator, "accelerator_class"),
+    "transformers.trainer": lambda module: _patch_class(module.Trainer, "drop_in:trainer_class"),
+    "accelerate.accelerator": lambda module: _patch_class(module.Accelerator, "drop_in_accelerator:accelerator_class"),
     "lightning.pytorch.trainer.trainer": _patch_lightning,
     "pytorch_lightning.trainer.trainer": _patch_lightning,
 }

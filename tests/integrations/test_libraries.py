@@ -36,7 +36,9 @@ INSTANCE_STATE = {
 
 
 def import_again(name: str) -> None:
-    importlib.reload(importlib.import_module(f"paceline.integrations.{name}"))
+    module = importlib.reload(importlib.import_module(f"paceline.integrations.{name}"))
+    for each in module.__all__:  # Trainer's integration is imported at its first use.
+        getattr(module, each)
 
 
 def is_private(name: str) -> bool:

@@ -35,6 +35,40 @@ class Descent(torch.optim.Optimizer):
                 if parameter.grad is not None:
                     parameter -= group["lr"] * parameter.grad
 """
+ACCELERATE_LOOP = """
+import sys, accelerate, torch
+
+accelerator = accelerate.Accelerator(cpu=True)
+model = torch.nn.Linear(4, 4)
+loader = torch.utils.data.DataLoader(torch.randn(8, 4), 4)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
+for batch in loader:
+    accelerator.backward(model(batch).square().mean())
+    optimizer.step()
+assert "transformers" not in sys.modules
+
+from transformers import TrainingArguments
+
+assert TrainingArguments("out", use_cpu=True).should_save == accelerator.is_main_process
+print("checked")
+"""
+LEFT_OPEN = """
+import atexit, gc, os
+atexit.register(lambda: print("collects first:", gc.isenabled()))
+import loop
+
+class Log:
+    def __init__(self, name):
+        self.file = os.open(f"{name}-{loop.worker.process_rank}", os.O_WRONLY | os.O_CREAT)
+        self.write = os.write
+        self.cycle = self
+
+    def __del__(self):
+        self.write(self.file, b"closed")
+
+kept = Log("kept")
+Log("dropped")
+"""
 
 
 def has_torch(process):
@@ -70,6 +104,27 @@ def test_the_server_still_steps_an_optimizer_that_needs_it(tmp_path):
 def test_joining_does_not_import_the_launcher(module):
     code = f"import sys, {module}; assert 'paceline.run.launcher.launcher' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("module", ["paceline.run.api.run", "paceline.run.launcher.launcher"])
+def test_a_launcher_does_not_import_numpy(module):
+    subprocess.run([sys.executable, "-c", f"import sys, {module}; assert 'numpy' not in sys.modules"], check=True)
+
+
+def test_an_accelerate_loop_does_not_import_transformers(tmp_path):
+    pytest.importorskip("accelerate")
+    pytest.importorskip("transformers")
+    (tmp_path / "loop.py").write_text(ACCELERATE_LOOP)
+    execute(tmp_path, "paceline run --name r --machines 2 --shares 1,1 -- loop.py")
+    for index in range(2):
+        assert "checked" in (tmp_path / f"runs/r/log/program-{index}.log").read_text()
+
+
+def test_the_exit_skips_a_collection_but_finalizes_the_programs_objects(tmp_path):
+    (tmp_path / "loop.py").write_text(LOOP)
+    (tmp_path / "main.py").write_text(LEFT_OPEN)
+    assert "collects first: False" in execute(tmp_path, f"{PIPELINE} -- main.py")
+    assert (tmp_path / "kept-0").read_text() == (tmp_path / "dropped-0").read_text() == "closed"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])

@@ -21,7 +21,6 @@ from paceline.integrations.huggingface.accelerator_loaders import (
     TrainingLoader,
 )
 from paceline.integrations.huggingface.collectives import WorkerAccelerator
-from paceline.integrations.huggingface.library_state import AcceleratorProgress
 from paceline.integrations.huggingface.muted_trackers import muted
 from paceline.integrations.workers import lockstep_for
 from paceline.train.base_worker import BaseWorker
@@ -81,7 +80,7 @@ class Accelerator(WorkerAccelerator):
         process_state.refuse_sharding(kwargs)
         lockstep = lockstep_for("accelerate", worker)
         lockstep.timeout_s = timeout_s
-        self._checkpoints = LoopCheckpoints(lockstep, AcceleratorProgress(self))
+        self._checkpoints = LoopCheckpoints(lockstep, saved_folders.AcceleratorProgress(self))
         self._epochs = epochs
         self._training_loader: TrainingLoader | None = None
         self._schedule_checks: list[ScheduleLengthCheck] = []

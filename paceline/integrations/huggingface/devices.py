@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 from accelerate import DistributedType
-from transformers import TrainingArguments, modeling_utils
 
 from paceline.integrations.pretrained import load_large_models_on_host
+from paceline.launching.program.channel import Channel
 from paceline.train.base_worker import BaseWorker
 from paceline.train.lockstep import select_device
 
@@ -21,6 +21,8 @@ def keep_arguments_on_device(local_rank: int) -> None:
     """Undo the choice of GPU 0 that each new `TrainingArguments` makes, before the script loads a model there."""
     if not local_rank or torch.accelerator.current_accelerator() is None:
         return
+    from transformers import TrainingArguments
+
     cached = vars(TrainingArguments)["_setup_devices"]
     original = getattr(cached.func, "__wrapped__", cached.func)
 
@@ -38,7 +40,10 @@ def keep_arguments_on_device(local_rank: int) -> None:
 
 def watch_device_maps(_local_rank: int) -> None:
     """Keep a `device_map` from filling the worker's device with a model that is going to be split."""
-    if torch.accelerator.current_accelerator() is not None:
+    # `paceline run` applies this patch only when the program imports that slow module.
+    if torch.accelerator.current_accelerator() is not None and Channel.of_this_process() is None:
+        from transformers import modeling_utils
+
         load_large_models_on_host(modeling_utils)
 
 

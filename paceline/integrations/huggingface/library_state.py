@@ -1,4 +1,4 @@
-"""The state of a Trainer and of an Accelerator in paceline's checkpoints."""
+"""The state of a Trainer in paceline's checkpoints."""
 
 from typing import Any
 
@@ -70,30 +70,3 @@ class TrainerProgress:
             for attribute, value in state["callbacks"].get(name, {}).items():
                 setattr(callback, attribute, value)
         trainer._losses.load_state_dict(state["losses"])
-
-
-class AcceleratorProgress:
-    """The position in gradient accumulation, and the number of the next folder that `save_state` names itself."""
-
-    def __init__(self, accelerator: Any) -> None:
-        self._accelerator = accelerator
-
-    def batches_ahead(self) -> int:
-        return 0
-
-    def script_objects(self) -> dict[str, Any]:
-        return {}
-
-    def load_hooks(self) -> list[Any]:
-        return list(self._accelerator._load_model_state_pre_hook.values())
-
-    def unsaved_callbacks(self) -> list[Any]:
-        return []
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"step": self._accelerator.step, "saves": self._accelerator.project_configuration.iteration}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._accelerator.step = state["step"]
-        project = self._accelerator.project_configuration
-        project.iteration = state.get("saves", project.iteration)

@@ -7,7 +7,6 @@ from typing import Any
 from accelerate import Accelerator
 from accelerate.state import PartialState
 from accelerate.tracking import GeneralTracker
-from transformers import TrainingArguments
 
 from paceline.integrations import guards
 from paceline.train.lockstep import Lockstep
@@ -27,7 +26,10 @@ def apply(lockstep: Lockstep) -> None:
     hosts = lockstep.loop.from_all_ranks(socket.gethostname())
     if rank:
         cleanup = lockstep.loop.cleanup
-        guards.close(TrainingArguments, "should_save", cleanup)
+        if not lockstep.worker.job.command:  # `paceline run` closes this guard only when the program imports it.
+            from transformers import TrainingArguments
+
+            guards.close(TrainingArguments, "should_save", cleanup)
         guards.close(Accelerator, "is_last_process", cleanup)
         guards.close_in_state(PartialState, is_first_on_host=hosts.index(hosts[rank]) == rank, cleanup=cleanup)
 

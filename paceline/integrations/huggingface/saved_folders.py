@@ -1,9 +1,13 @@
-"""Show every process the folders of `save_state` that the first machine has, since programs list them to resume."""
+"""Show every process the folders of `save_state` that the first machine has, since programs list them to resume.
+
+`AcceleratorProgress` keeps their numbering in paceline's checkpoints.
+"""
 
 import contextlib
 import itertools
 import os
 from pathlib import Path
+from typing import Any
 
 from paceline.train.lockstep import Lockstep
 
@@ -34,3 +38,30 @@ def _subfolders(folder: Path) -> list[Path]:
     with contextlib.suppress(OSError), os.scandir(folder) as entries:
         return [Path(each.path) for each in itertools.islice(entries, MAX_ENTRIES) if each.is_dir()]
     return []
+
+
+class AcceleratorProgress:
+    """The position in gradient accumulation, and the number of the next folder that `save_state` names itself."""
+
+    def __init__(self, accelerator: Any) -> None:
+        self._accelerator = accelerator
+
+    def batches_ahead(self) -> int:
+        return 0
+
+    def script_objects(self) -> dict[str, Any]:
+        return {}
+
+    def load_hooks(self) -> list[Any]:
+        return list(self._accelerator._load_model_state_pre_hook.values())
+
+    def unsaved_callbacks(self) -> list[Any]:
+        return []
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._accelerator.step, "saves": self._accelerator.project_configuration.iteration}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._accelerator.step = state["step"]
+        project = self._accelerator.project_configuration
+        project.iteration = state.get("saves", project.iteration)

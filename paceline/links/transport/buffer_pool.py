@@ -1,8 +1,7 @@
 """Reusable receive buffers. Faulting in fresh memory costs more than receiving into it."""
 
 import weakref
-
-import numpy as np
+from typing import Any
 
 MIN_BYTES = 4096
 
@@ -11,10 +10,12 @@ class BufferPool:
     """Buffers in four size classes per power of two. A buffer returns to the pool when its last view is released."""
 
     def __init__(self) -> None:
-        self._free: dict[int, list[np.ndarray]] = {}
+        self._free: dict[int, list[Any]] = {}
 
     def take(self, nbytes: int) -> memoryview:
         """Return an uninitialized buffer of `nbytes`."""
+        import numpy as np  # The launchers receive only small messages, and start sooner without it.
+
         size = pooled_bytes(nbytes)
         free = self._free.setdefault(size, [])
         buffer = free.pop() if free else np.empty(size, np.uint8)

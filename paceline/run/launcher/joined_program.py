@@ -1,6 +1,8 @@
 """Join a run from the training process of its command."""
 
+import atexit
 import functools
+import gc
 import os
 import sys
 from collections.abc import Callable
@@ -43,6 +45,9 @@ def join_program() -> Joined:
     if FOLLOWER not in os.environ:
         channel.claim()
     preparation.until_joined.close()
+    # Python's exit begins with a full collection, which takes a second and finds little, because the modules are still
+    # alive. This skips only that one. The later ones, which close the files that the program has left open, still run.
+    atexit.register(gc.disable)
     if file_calls.current is not None:
         file_calls.current.on_joining()
     random_states = rng_state.states()

@@ -33,6 +33,7 @@ UNREAD = "PACELINE_UNREAD"
 LARGE_IMPORTS = (
     "accelerate", "datasets", "diffusers", "lightning", "peft", "pytorch_lightning", "sentence_transformers",
     "torch._dynamo", "transformers", "transformers.modeling_utils", "paceline.integrations.huggingface",
+    "paceline.integrations.workers", "paceline.run.session.split_worker_parts",
 )  # fmt: skip
 """These are watched only to pause garbage collection, which takes a seventh of their import time."""
 
