@@ -1,7 +1,5 @@
 """`--detach` for `paceline run`, `serve` and `join`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

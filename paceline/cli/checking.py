@@ -1,7 +1,5 @@
 """`paceline check`, for a train function or a command."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The command `paceline doctor`."""
 
-from __future__ import annotations
-
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor

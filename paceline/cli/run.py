@@ -1,7 +1,5 @@
 """`paceline run [settings] -- COMMAND`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that run a job: `train`, `serve`, `join`, `invite`, `stop` and `compare`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """An invitation has server 0's addresses and the run's token: `tls:10.0.0.5:7000,[fd00::5]:7000#FINGERPRINT/TOKEN`."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib

@@ -1,7 +1,5 @@
 """`paceline run`, and `paceline join` to such a run. Neither process trains, so neither imports PyTorch."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """`paceline.serve()`: start only the servers of a run, for workers that join from elsewhere."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

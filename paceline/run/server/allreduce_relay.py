@@ -1,7 +1,5 @@
 """The server's side of an all-reduce that passes through the servers (see `workers/groups/relayed.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A server's state for each connected process, including the weights that it has been sent."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ sends `SetUpShard`. If the script calls `prepare` again, it starts another *trai
 `ClearShard`, and sets up a new shard. `ShardDriver` does the shard's work in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

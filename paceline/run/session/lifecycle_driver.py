@@ -1,7 +1,5 @@
 """Run the lifecycle machine of a worker, a machine or a server in a thread, and carry out its actions."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

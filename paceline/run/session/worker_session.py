@@ -1,7 +1,5 @@
 """A worker's session, however its process was started: connect, run the script and leave the run."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import math
