@@ -1,5 +1,6 @@
 """Machines choose from real steps, say how fast those are, and accept a new kind of way from one file."""
 
+import queue
 import sys
 
 import pytest
@@ -8,11 +9,13 @@ from msgspec.structs import replace
 from torch import nn
 
 from paceline.machines.choice import kinds, measurement, prediction, real_steps, speed, step_watch
+from paceline.machines.choice.kinds.divided import WHOLE_EVALUATIONS
 from paceline.machines.choice.kinds.table import KINDS, find_kinds
 from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.step_watch import StepTimes
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Way
+from paceline.model.passes.trials import is_auditing
 from tests.machines import new_kind
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import MB, SUM_SHARES, accumulated, profile
@@ -157,6 +160,52 @@ def test_a_model_with_odd_habits_equals_one_process_without_a_first_trial(layer)
             machine.step()
 
     assert on_machines(script)[0][0].kind == "everywhere"
+
+
+class Counting(nn.Linear):
+    """Notes the rows of its passes outside the model, so that trials cannot undo that."""
+
+    def forward(self, x):
+        seen_rows.put((is_auditing(), len(x)))
+        return super().forward(x)
+
+
+seen_rows = queue.SimpleQueue()
+
+
+def take_rows():
+    return [seen_rows.get() for _ in range(seen_rows.qsize())]
+
+
+@pytest.mark.usefixtures("passes_of_a_second")
+@pytest.mark.parametrize("evaluates_in_steps", [False, True])
+def test_audits_take_few_rows_and_a_short_evaluation_needs_no_trial(evaluates_in_steps):
+    def script(machine):
+        @torch.no_grad()
+        def evaluate(x):
+            output = model.eval()(x).sum()
+            model.train()
+            return output
+
+        model = machine.prepare(Counting(4, 4).double())
+        for x in torch.randn(4, 16, 4).double():
+            if evaluates_in_steps:
+                evaluate(x)
+            model(x).square().mean().backward()
+            machine.step()
+        audited = {rows for is_audit, rows in take_rows() if is_audit}
+        results = []
+        calls = []
+        for x in torch.randn(WHOLE_EVALUATIONS + 2, 16, 4).double():
+            results.append(evaluate(x))
+            calls.append([rows for _, rows in take_rows()])
+        if machine.mesh is not None:
+            assert audited == ({2, 4} if machine.mesh.is_leader else {2})
+            assert calls[-1][-1] == 8
+            assert (calls[:WHOLE_EVALUATIONS] == [[16]] * WHOLE_EVALUATIONS) != evaluates_in_steps
+        return results
+
+    assert on_machines(script)[0][-1].kind == "divided"
 
 
 class Annotating(nn.Linear):

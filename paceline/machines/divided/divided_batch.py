@@ -47,6 +47,7 @@ class DividedBatch(WayRunner):
 
     Attributes:
         micro_batches: The parts of each machine's rows under `worker.backward`.
+        whole_evaluations: So many calls in evaluation mode are not divided, so that a short evaluation needs no trial.
         on_body: Is called before a body's training pass, with what repeats its random draws if it makes any. It may
             return a function that changes the output.
     """
@@ -54,6 +55,7 @@ class DividedBatch(WayRunner):
     def __init__(self, shared: SharedModel, seed: int, is_required: bool) -> None:
         self._shares: Sequence[float] = ()
         self.micro_batches = 1
+        self.whole_evaluations = 0
         self.bodies = Bodies(shared)
         self.on_body: Callable[[Call, Draws | None], Callable[[Any], Any] | None] = lambda *_: None
         self._shared = shared
@@ -156,6 +158,9 @@ class DividedBatch(WayRunner):
         site = self._site(Workload(call.function, call.arguments), call.module)
         tally = Tally(self._mesh)
         if not self._can_divide(site) or shared.own_inputs.differ(call):
+            return shared.whole(call)
+        if self.whole_evaluations and not (call.is_training or any(site.training_flags)):
+            self.whole_evaluations -= 1
             return shared.whole(call)
         with shared.gradients.timed(call.is_training), shared.interceptor.computing():
             if (output := self._as_body(call, site, tally)) is not NO_BODY:

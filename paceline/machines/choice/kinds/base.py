@@ -166,7 +166,7 @@ class WayKind[Runner: WayRunner](ABC):
         return way.kind
 
     def on_chosen(self, runner: Runner, chosen: Prediction, profile: Profile) -> None:  # noqa: B027
-        """Use what the prediction says about the spare memory."""
+        """Use what the prediction and the profile say, such as how much memory is spare."""
 
 
 def recompute_options(profile: Profile) -> tuple[bool, ...]:

@@ -9,12 +9,15 @@ from msgspec.structs import replace
 
 from paceline.machines.choice import peak_memory, timing
 from paceline.machines.choice.kinds.base import Group, Setting, WayKind, as_flag, recompute_options
-from paceline.machines.choice.ways import DIVIDED_ROWS, MICRO_BATCHES, Machine, Profile, Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, MICRO_BATCHES, Machine, Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.machines.divided.divided_batch import DividedBatch
 from paceline.model.passes.micro_batches import Workload
 from paceline.split.sharing.memory import MARGINS
 from paceline.split.sharing.shared_model import SharedModel
+
+WHOLE_EVALUATIONS = 4
+"""The trial and the audit of a new kind of call take at least as long as dividing so many batches saves."""
 
 
 class Divided(WayKind[DividedBatch]):
@@ -74,6 +77,12 @@ class Divided(WayKind[DividedBatch]):
     def configure(self, runner: DividedBatch, way: Way) -> None:
         runner.shares = way.shares
         runner.micro_batches = way.micro_batches
+
+    def on_chosen(self, runner: DividedBatch, chosen: Prediction, profile: Profile) -> None:
+        # After an outline, every machine has computed whole batches, and equal shares show that none is slow at it.
+        # A call without gradients inside the steps may belong to a cached loss, which needs the divided pass's draws.
+        if profile.is_outline and len(set(chosen.way.shares)) == 1 and not profile.side_calls:
+            runner.whole_evaluations = WHOLE_EVALUATIONS
 
     def try_out(
         self, runner: DividedBatch, way: Way, work: Workload, caller: object, shared: SharedModel
