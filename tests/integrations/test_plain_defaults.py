@@ -82,7 +82,7 @@ def test_an_unseeded_program_is_the_plain_one_with_the_recorded_seed_also_after_
 
 
 GUARDED = """
-import os, torch
+import bz2, os, pathlib, tarfile, torch
 from accelerate import Accelerator, PartialState
 from lightning.pytorch.utilities import rank_zero_only
 from transformers import TrainingArguments
@@ -98,11 +98,15 @@ torch.manual_seed(0)
 accelerator = Accelerator(cpu=True)
 if accelerator.is_main_process:
     os.makedirs("logs/first")
-    os.makedirs("steps")
+    for name in ("steps", "tar", "bz2", "text"):
+        os.makedirs(name)
 if accelerator.is_last_process:
     note("last")
 accelerator.on_process(note, process_index=0)("process 0")
 log = open("logs/first/losses.txt", "w")
+tarfile.open("tar/code.tar", "w").close()
+bz2.open("bz2/rows.bz2", "w").close()
+pathlib.Path("text/settings.txt").write_text("lr")
 model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
 loader = torch.utils.data.DataLoader(torch.randn(16, 4), 4, shuffle=True)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)

@@ -9,6 +9,11 @@ import os
 import sys
 from typing import Any
 
+from paceline.utils.file_patches import OPEN, FilePatches, Function, is_path
+
+STORED_OPEN = ("tarfile.bltn_open", "bz2._builtin_open")
+"""These modules keep the `open` that they find when they are imported."""
+
 _is_active = False
 
 
@@ -16,7 +21,9 @@ def create_from_now_on() -> None:
     """Create such folders for the rest of this process."""
     global _is_active
     _is_active = True
-    sys.addaudithook(_on_event)
+    # An audit hook would see every `open`, but also slows down each `id()`, and with it each hash of a tensor.
+    stored = [name for name in STORED_OPEN if name.rpartition(".")[0] in sys.modules]
+    FilePatches().add(_open, *OPEN, *stored)
 
 
 def create_for(path: str | bytes | os.PathLike[str]) -> None:
@@ -29,10 +36,8 @@ def create_for(path: str | bytes | os.PathLike[str]) -> None:
             os.makedirs(folder, exist_ok=True)
 
 
-def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event != "open":
-        return
-    path, mode, flags = arguments
-    # `os.open` has no mode. Its path may be relative to a descriptor, which this event does not show.
-    if mode is not None and flags & os.O_CREAT and not isinstance(path, int):
-        create_for(path)
+def _open(plain: Function, /, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    # An opener may take the path as relative to a descriptor.
+    if is_path(file) and isinstance(mode, str) and not set(mode).isdisjoint("wax") and kwargs.get("opener") is None:
+        create_for(file)
+    return plain(file, mode, *args, **kwargs)
