@@ -449,3 +449,19 @@ def test_a_quick_comparison_covers_all_but_the_layers_of_libraries():
     assert (state.changed_values(is_quick=True), state.have_layers_changed()) == ([], True)
     model.memory[4000] = 7
     assert state.changed_values(is_quick=True) == [7]
+
+
+def test_every_change_of_a_mode_is_seen_by_one_of_the_two_comparisons():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Dropout())
+    snapshot = snapshots.Snapshot(model)
+
+    def findings():
+        return not snapshot.seems_current, snapshot.have_layers_changed()
+
+    model[0].eval()
+    assert findings() == (False, True)
+    model.eval()
+    assert findings() == (True, False)
+    assert not any(each.training for each in model.modules())
+    model.train()[1].eval()
+    assert findings() == (True, False)

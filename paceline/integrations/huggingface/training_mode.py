@@ -7,6 +7,8 @@ from operator import attrgetter
 
 from torch import nn
 
+from paceline.model.passes.known_code import may_read_mode
+
 
 class TrainingMode:
     """Knows without a walk whether `model.train()` would change anything. Create it anew if the model has changed.
@@ -17,9 +19,10 @@ class TrainingMode:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._modules = list(model.modules())
+        modules = list(model.modules())
+        self._mode_readers = [model, *filter(may_read_mode, modules)]
         # A script's own `train` may do more than set flags.
-        packages = {getattr(each.train, "__module__", "").partition(".")[0] for each in self._modules}
+        packages = {getattr(each.train, "__module__", "").partition(".")[0] for each in modules}
         self._is_ordinary = packages <= {"torch", "transformers"} and "train" not in vars(model)
         self.call_s = 0.0
         if self._is_ordinary:
@@ -29,7 +32,7 @@ class TrainingMode:
 
     @property
     def is_set(self) -> bool:
-        return self._is_ordinary and all(map(attrgetter("training"), self._modules))
+        return self._is_ordinary and all(map(attrgetter("training"), self._mode_readers))
 
     @contextlib.contextmanager
     def sparing_next_call(self) -> Iterator[None]:

@@ -23,6 +23,11 @@ _STATELESS = frozenset({"torch", "math", "time", "contextlib", "functools", "ite
 
 _INTROSPECTION = frozenset({"globals", "eval", "exec", "__import__", "open", "type", "super"})
 
+_WITHOUT_MODES = frozenset({
+    nn.Linear, nn.Embedding, nn.Identity, nn.LayerNorm, nn.Conv2d, nn.GELU, nn.ReLU, nn.SiLU,
+    nn.ModuleDict, nn.ModuleList, nn.ParameterDict, nn.ParameterList, nn.Sequential,
+})  # fmt: skip
+
 
 def package_of(value: Any) -> str:
     """Return the top-level package that defines a function, a class or an object's class."""
@@ -55,6 +60,11 @@ def is_known_layer(module: nn.Module) -> bool:
             value = value.__wrapped__
         called.append(value)
     return all(map(is_known_library, called))
+
+
+def may_read_mode(module: nn.Module) -> bool:
+    """Return False for the usual layers that compute the same in both modes. They are nine tenths of a LoRA model."""
+    return type(module) not in _WITHOUT_MODES
 
 
 @functools.lru_cache(maxsize=1024)

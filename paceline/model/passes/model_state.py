@@ -247,16 +247,27 @@ class ModelState:
 
     @functools.cached_property
     def _parts(self) -> _Parts:
-        layers = [each for each in self.modules[1:] if not is_script(type(each).__module__)]
-        of_layers = {id(vars(each)) for each in layers}
-        for layer in layers:
-            of_layers.update(map(id, self._attributes[id(layer)].values()))
+        of_layers = self._find_containers_of_layers()
 
         def select(are_of_layers: bool) -> _Containers:
             pairs = [pair for pair in self._containers if (id(pair[0]) in of_layers) == are_of_layers]
             return _Containers(pairs, [each for each in self._empty if (id(each) in of_layers) == are_of_layers])
 
         return _Parts(layers=select(True), others=select(False))
+
+    def _find_containers_of_layers(self) -> set[int]:
+        """Return the ids of the containers to which libraries' layers lead, without another object in between."""
+        saved = {id(live): copied for live, copied in self._containers}
+        found = set()
+        pending: list[Any] = self.modules[1:]
+        while pending:
+            value = pending.pop()
+            if isinstance(value, nn.Module) and value is not self._model and not is_script(type(value).__module__):
+                value = vars(value)
+            if id(value) not in found:
+                found.add(id(value))
+                pending += _items(saved.get(id(value), ()))
+        return found
 
     def written(self) -> list[Any]:
         """Return the copied buffers, tensors and arrays whose values have changed in place."""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.model import dirty_tracking, trees
-from paceline.model.passes.known_code import is_known_layer, origin_of, package_of
+from paceline.model.passes.known_code import is_known_layer, may_read_mode, origin_of, package_of
 from paceline.model.passes.model_state import ModelState, is_autograd_function
 from paceline.model.passes.script_code import is_script_class
 from paceline.model.tensor_hashes import digest_of
@@ -52,14 +52,42 @@ class Effects(enum.IntEnum):
     """The script can reach its graph other than through the output, so they must compute all of it."""
 
 
+class _Modes:
+    """The training modes that some modules had."""
+
+    def __init__(self, modules: Iterable[nn.Module]) -> None:
+        self._attributes = [vars(each) for each in modules if "training" in vars(each)]
+        self._earlier = self._read()
+
+    @property
+    def are_same(self) -> bool:
+        return self._read() == self._earlier
+
+    @contextlib.contextmanager
+    def restored(self) -> Iterator[None]:
+        current = self._read()
+        self._write(self._earlier)
+        try:
+            yield
+        finally:
+            self._write(current)
+
+    def _read(self) -> list[bool]:
+        return list(map(itemgetter("training"), self._attributes))
+
+    def _write(self, modes: list[bool]) -> None:
+        for attributes, mode in zip(self._attributes, modes, strict=True):
+            attributes["training"] = mode
+
+
 class Snapshot:
     """The state of a module, and of the variables that its `forward` and its hooks refer to."""
 
     def __init__(self, module: nn.Module) -> None:
         self._state = ModelState(module, ()).copy_values(max_elements=MAX_COMPARED_ELEMENTS)
         self._module = module
-        self._attributes = [vars(each) for each in self._state.modules if "training" in vars(each)]
-        self._modes = self._read_modes()
+        self._all_modes = _Modes(self._state.modules)
+        self._used_modes = _Modes([module, *filter(may_read_mode, self._state.modules)])
         self._buffers = {name: (each, version_or_zero(each)) for name, each in module.named_buffers()}
         self._parameters = [
             dict.values(own_parameters(each)) for each in self._state.modules if isinstance(own_parameters(each), dict)
@@ -77,8 +105,8 @@ class Snapshot:
 
     @property
     def seems_current(self) -> bool:
-        """Like `is_current`, but of the libraries' layers it looks only at the buffers and the training modes."""
-        return self._read_modes() == self._modes and self.has_same_own_state
+        """Like `is_current`, but of the libraries' layers it looks only at the buffers and the modes that matter."""
+        return self._used_modes.are_same and self.has_same_own_state
 
     @property
     def has_same_own_state(self) -> bool:
@@ -87,25 +115,12 @@ class Snapshot:
 
     def have_layers_changed(self) -> bool:
         """Return whether something has changed that `seems_current` does not look at."""
-        modes = self._read_modes()
-        if modes == self._modes:
+        with contextlib.nullcontext() if self._used_modes.are_same else self._all_modes.restored():
             return self._state.have_layers_changed()
-        self._write_modes(self._modes)
-        try:
-            return self._state.have_layers_changed()
-        finally:
-            self._write_modes(modes)
 
     def _has_same_buffers(self) -> bool:
         has_versions = all(version_or_zero(each) == version for each, version in self._buffers.values())
         return has_versions and not self._state.is_written()
-
-    def _read_modes(self) -> list[bool]:
-        return list(map(itemgetter("training"), self._attributes))
-
-    def _write_modes(self, modes: list[bool]) -> None:
-        for attributes, mode in zip(self._attributes, modes, strict=True):
-            attributes["training"] = mode
 
     @functools.cached_property
     def _has_unfollowed_hooks(self) -> bool:
