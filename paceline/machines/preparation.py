@@ -8,6 +8,7 @@ from torch import Tensor
 from paceline.errors import DataError
 from paceline.machines.batches import MachinesBatches
 from paceline.machines.choice.chooser import Chooser
+from paceline.machines.choice.frozen_search import FrozenSearch
 from paceline.machines.choice.repeated_work import RepeatedWork
 from paceline.machines.clipping import MachinesClipper
 from paceline.machines.joining.group import MachineRefused
@@ -78,6 +79,9 @@ class MachinesPreparation(SplitPreparation):
             self._context.cleanup.callback(model.adaptive.frozen.close)
             while stepper.frozen_models:
                 model.adaptive.frozen.add(stepper.frozen_models.pop(0))
+            if self._context.job.command:
+                stepper.frozen_search = FrozenSearch(model.shared, model.adaptive.frozen.add_found)
+                self._context.cleanup.callback(stepper.frozen_search.close)
             if model.adaptive.chooser is not None:
                 model.adaptive.is_representative = self._is_in_loop
                 self._announce_choices(model.adaptive.chooser)

@@ -23,6 +23,7 @@ from torch import nn
 
 from paceline.errors import PacelineError
 from paceline.machines.batches import OFFER_BYTES
+from paceline.machines.choice.frozen_search import FrozenSearch
 from paceline.machines.choice.repeated_work import RepeatedWork
 from paceline.machines.exchange.worker import MachinesExchange
 from paceline.machines.model import MachinesModel
@@ -60,6 +61,7 @@ class MachinesStepper(SplitStepper):
     Attributes:
         split: The model, which `prepare` sets.
         frozen_models: Models from `worker.prepare_frozen`, which wait here until `prepare` has made `split`.
+        frozen_search: Finds the frozen modules that an unmodified program has not prepared.
         same_result: Compares this machine with the others, if there are any.
         repeated_work: Times the script's own code between steps, which every machine repeats. Only the leader of
             `paceline run` has one.
@@ -70,6 +72,7 @@ class MachinesStepper(SplitStepper):
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
         self.frozen_models: list[nn.Module] = []
+        self.frozen_search: FrozenSearch | None = None
         self.same_result: SameResult | None = None
         self.repeated_work: RepeatedWork | None = None
 
@@ -182,7 +185,10 @@ class MachinesStepper(SplitStepper):
             if not isinstance(error, PacelineError):
                 self.split.mesh.on_exception(error, "optimizer.step()")
             raise
-        if repeated_work is not None and ends_iteration:
+        if self.frozen_search is not None and not self.frozen_search.is_over:
+            if ends_iteration:
+                self.frozen_search.after_step()
+        elif repeated_work is not None and ends_iteration:  # Only now is it known which work stays repeated.
             repeated_work.after_step()
 
     def _ends_iteration(self, optimizer_index: int) -> bool:

@@ -118,3 +118,8 @@ def generator_state(generator: Any) -> object:
     if isinstance(generator, np.random.RandomState):
         return numpy_state(generator.get_state())
     return generator.getstate() if isinstance(generator, random.Random) else str(generator.bit_generator.state)
+
+
+def python_random_states() -> object:
+    """Return a value that changes with every draw from `random` or from NumPy's global generator."""
+    return random.getstate(), numpy_state(np.random.get_state())

@@ -122,7 +122,7 @@ class MachineMeetings(Meetings):
 
     def enable(self) -> None:
         """Start meeting, unless the machines' programs differ in their lines. All machines call this."""
-        self._is_enabled = len(set(self._mesh.all_gather("comparing the programs", _place_of("")))) == 1
+        self._is_enabled = len(set(self._mesh.all_gather("comparing the programs", place_of("")))) == 1
 
     @property
     def is_active(self) -> bool:
@@ -137,13 +137,18 @@ class MachineMeetings(Meetings):
     def run[Result](self, name: str, function: Callable[[], Result], can_repeat: bool = False) -> Result:
         if self.is_solo or not self.is_active:
             return function()
-        place = _place_of(name)
+        place = place_of(name)
         # A guard applies to a place for the whole run, so only the first call there costs a round trip.
         if place in self._common_places or self.surviving(lambda: self._meet(Arrival(place))):
             self._common_places.add(place)
             return self.surviving(function) if can_repeat else function()
         with self.solo():
             return function()
+
+    def run_asking[Result](self, name: str, function: Callable[[], Result]) -> Result:
+        """Like `run`, but meet at every call, because the script has never promised that all machines make it."""
+        self._common_places.discard(place_of(name))
+        return self.run(name, function)
 
     def run_once(self, name: str, function: Callable[[], Any]) -> Any:
         return self.run(name, lambda: self._leave_to_leader(name, function))
@@ -319,7 +324,7 @@ def _first_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {text}"
 
 
-def _place_of(name: str) -> str:
+def place_of(name: str) -> str:
     """Identify a call by the lines of the program that have led to it. Paths would differ between machines."""
     lines = []
     frame: Any = sys._getframe(1)

@@ -421,6 +421,11 @@ def compiler_error() -> type[Exception]:
     return torch._dynamo.exc.TorchDynamoException
 
 
+def has_compiled() -> bool:
+    """Return whether `torch.compile` has compiled any function in this process."""
+    return bool(torch._dynamo.convert_frame.FRAME_COUNTER)
+
+
 def skip_compiling_frame(skips_callees: bool) -> Any:
     """Return the compiler's answer that runs this one call eagerly."""
     dynamo: Any = torch._dynamo.types

@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from paceline.errors import ModelError, ScriptError
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES
 from paceline.machines.divided.divided_batch import Draws
-from paceline.machines.turns.black_box import python_random_states
 from paceline.model import trees
 from paceline.model.passes.micro_batches import versions_of
+from paceline.model.random_states import python_random_states
 from paceline.split.sharing import randomness, script_graph
 from paceline.split.sharing.delays import count_hooks
 from paceline.split.sharing.lazy_tensor import UnknownShape, detached, with_values

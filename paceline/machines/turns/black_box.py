@@ -16,17 +16,15 @@ the step, and `deliveries` carries small messages. Outside `using_shards()`, mod
 """
 
 import contextlib
-import random
 from collections.abc import Callable, Hashable, Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
 from paceline.machines.turns.rotation import Rotation, size_of
 from paceline.model.passes import micro_batches
-from paceline.model.random_states import numpy_state
+from paceline.model.random_states import python_random_states
 from paceline.protocol.findings import Precaution
 from paceline.split.sharing import randomness
 from paceline.split.sharing.shared_model import SharedModel
@@ -293,8 +291,3 @@ class LibraryPass:
         if has_effects:
             self._box.on_late_effects()
         return result
-
-
-def python_random_states() -> object:
-    """Return a value that changes with every draw from `random` or from NumPy's global generator."""
-    return random.getstate(), numpy_state(np.random.get_state())

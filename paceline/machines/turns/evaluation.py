@@ -6,10 +6,10 @@ from typing import Any
 import torch
 
 from paceline.errors import ModelError
-from paceline.machines.turns.black_box import python_random_states
 from paceline.machines.turns.rotation import Rotation, size_of
 from paceline.model import trees
 from paceline.model.passes.trials import read_clock
+from paceline.model.random_states import python_random_states
 from paceline.protocol.findings import Precaution
 from paceline.split.sharing import huggingface, outputs, randomness
 from paceline.split.sharing.deliveries import EAGER_BYTES

@@ -16,12 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from paceline.errors import ModelError
-from paceline.machines.turns.black_box import (
-    LATE_EFFECTS,
-    LATE_EFFECTS_FIX,
-    BlackBox,
-    python_random_states,
-)
+from paceline.machines.turns.black_box import LATE_EFFECTS, LATE_EFFECTS_FIX, BlackBox
 from paceline.machines.turns.delay_audit import DelayAudit
 from paceline.machines.turns.early_forward import EarlyPasses
 from paceline.machines.turns.habits import Habit
@@ -33,6 +28,7 @@ from paceline.model import trees
 from paceline.model.passes import micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.passes.model_state import ModelState
+from paceline.model.random_states import python_random_states
 from paceline.protocol.findings import Precaution
 from paceline.split.sharing import outputs, randomness, script_graph
 from paceline.split.sharing.delays import nodes_of

@@ -64,7 +64,7 @@ def _hook(hook: Callable[..., None]) -> Patch:
 
 
 def _on_demand(*_: object) -> AbstractContextManager[None]:
-    """`forward_hooks.observe` adds these hooks for a few steps only."""
+    """`forward_hooks.observe` and the search for frozen modules add these hooks for a few steps only."""
     return nullcontext()
 
 
