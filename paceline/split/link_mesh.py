@@ -419,6 +419,10 @@ class LinkMesh(RankMesh):
             self.waited_s += time.perf_counter() - began_s
         return is_woken
 
+    def wake(self) -> None:
+        """Let a listener tell `wait` that its message may be what the script's thread is waiting for."""
+        self._notify()
+
     def _notify(self) -> None:
         """Make `wait` check its conditions again. The lock is reentrant, so the caller may hold it."""
         with self._lock:

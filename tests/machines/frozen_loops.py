@@ -9,6 +9,8 @@ from torch import nn
 from paceline.job import Job
 from paceline.machines.choice import frozen_search
 from paceline.machines.model import MachinesModel
+from paceline.machines.turns import call_sites
+from paceline.split.sharing.loss_record import LossSummary
 from tests.support.ranks import run_ranks
 
 STEPS, PASSES = 12, 2
@@ -56,11 +58,13 @@ class Loop:
         self.model = nn.Sequential(nn.Linear(width, 4), nn.Tanh(), nn.Linear(4, width)).double()
         self.data = torch.randn(STEPS, passes, rows, 4).double()
         self.step, self.seen, self.calls = 0, [], []
+        self.has_other_loss = False
         if mesh is not None:
             model = nn.ModuleList([self.model, self.encoder]) if how == "prepared" else self.model
             self.split = MachinesModel(model, [torch.optim.SGD(self.model.parameters())], mesh, job)
             self.search = frozen_search.FrozenSearch(self.split.shared, self.split.adaptive.frozen.add_found)
             mesh.meetings.enable()
+            self.split.shared.loss_record.is_on = True
             if how == "frozen":
                 self.split.adaptive.frozen.add(self.encoder)
 
@@ -75,6 +79,8 @@ class Loop:
             results = [one_pass(self, x.clone()) for x in batches]
             if self.split is not None:
                 self.split.finish_gradients()
+                summaries = self.mesh.all_gather("a step", self.split.shared.loss_record.take(), LossSummary)
+                self.has_other_loss |= any(each.differs_from(summaries[0], 1e-9) for each in summaries)
             with torch.no_grad():
                 for each in self.model.parameters():
                     each -= 0.01 * each.grad
@@ -96,22 +102,29 @@ def diffusion(loop, x):
     return loss.detach()
 
 
-def on_machines(way, script, **options):
+def on_machines(way, script, precautions=(), **options):
     """Return what `script` returns for each machine's loop. Every frozen call counts as costly."""
     job = Job(machines=len(*WAYS[way].values()), parallel=WAYS[way])
 
     def rank(mesh):
         mesh.parallel = job.parallel
+        mesh.circumstances.precautions = frozenset(precautions)
         frozen_search.MIN_SHARE = frozen_search.MIN_STEP_S = 0.0
+        call_sites.MIN_CALL_S = call_sites.MIN_GAIN = 0.0
         return script(Loop(mesh, job, **options))
 
     return run_ranks({"pipeline": job.machines}, rank, 45, links=True)
 
 
-def compare(way, one_pass=diffusion, after_step=lambda loop: None, **options):
+def compare(way, one_pass=diffusion, after_step=lambda loop: None, precautions=(), **options):
     """Require the result of one process. Return each machine's calls of the encoder in each step, by their rows."""
     expected = Loop(**options).train(one_pass, after_step)
-    found = on_machines(way, lambda loop: (loop.train(one_pass, after_step), loop.calls), **options)
-    for result, _ in found:
+
+    def script(loop):
+        return loop.train(one_pass, after_step), loop.calls, loop.has_other_loss
+
+    found = on_machines(way, script, precautions, **options)
+    for result, _, has_other_loss in found:
+        assert not has_other_loss
         torch.testing.assert_close(result, expected, rtol=0, atol=1e-10)
-    return [calls for _, calls in found]
+    return [calls for _, calls, _ in found]

@@ -53,6 +53,7 @@ from paceline.machines.choice.step_watch import StepTimes
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, Way
 from paceline.machines.divided.divided_batch import Draws
 from paceline.machines.turns.black_box import LibraryPass
+from paceline.machines.turns.call_sites import LEARNING_STEPS
 from paceline.machines.turns.evaluation import EvaluationInTurns
 from paceline.machines.turns.passes import PassesInTurn
 from paceline.machines.turns.rotation import size_of
@@ -82,7 +83,7 @@ class AdaptiveModel(WayRunner):
     Attributes:
         arrangement: Holds the active way.
         chooser: Decides on the way. It is None if the job gives `shares` or `turns`, and after `continue_alone`.
-        frozen: The models of `worker.prepare_frozen`.
+        frozen: The frozen models that are no part of the prepared one.
         profiles: Measures the model for the chooser.
         is_representative: Returns whether a training pass that starts now is one of the training loop's. The first
             choice should not rest on another one, such as a test of the model before the loop. The worker sets it.
@@ -97,6 +98,7 @@ class AdaptiveModel(WayRunner):
         self._placement = shared.placement
         self._memory = memory
         self._steps = 0
+        self._steps_beside_frozen = 0
         self._is_between_steps = True
         """Whether no training pass has begun since the last step."""
         self._side_calls = SideCalls(shared)
@@ -328,12 +330,11 @@ class AdaptiveModel(WayRunner):
             shared.gradients.before_forward()
             if self._kind.has_stages:
                 self._fallbacks.check_call(call.work, call.module)
-        # Only training passes take turns. In that way, every machine computes a side call.
-        forward = self._runner.whole if isinstance(self._runner, PassesInTurn) else self._runner.forward
+        forward = self._runner.side_call if isinstance(self._runner, PassesInTurn) else self._runner.forward
         own_share = self._kind.side_share(self.way, self._mesh.rank)  # It scales this machine's time to a whole call's.
         path = shared.interceptor.modules.get(call.module, "")
         name = f"{type(call.module).__name__} {path}".strip()
-        # `is_frozen` marks only the models of `worker.prepare_frozen`, whose calls `FrozenModels` handles.
+        # `is_frozen` marks only the models whose calls `FrozenModels` handles.
         result = self._side_calls.run(name, call, forward, share=own_share, is_frozen=False)
         return then(result, note_draws)
 
@@ -398,6 +399,8 @@ class AdaptiveModel(WayRunner):
         stored_name = self.profiles.find_newly_stored_tensor()
         if stored_name:
             self._fallbacks.rule_out(f"forward() stores a tensor in {stored_name}", (DIVIDED_ROWS, STAGES))
+        if self._is_learning_to_skip():
+            chooser.postpone_review()
         chooser.on_step([StepTimes(*each) for each in times])
         # If two steps have shown the chooser no call, there is nothing to share, and all machines do the same work.
         has_seen_call = chooser.has_chosen or chooser.has_measured
@@ -406,6 +409,17 @@ class AdaptiveModel(WayRunner):
             self._fallbacks.leave_to_leader(  # Rank 0 continues alone.
                 cause="the script never calls the model", remedy="compute the loss by calling the prepared model"
             )
+
+    def _is_learning_to_skip(self) -> bool:
+        """Count a step, and return whether it is one of the first in turns beside a frozen model.
+
+        Every machine still computes that model's calls in those. The leader might therefore seem faster alone.
+        """
+        has_other_models = bool(self.frozen) or len(self._shared.interceptor.roots) > 1
+        if not (has_other_models and isinstance(self._runner, PassesInTurn)):
+            return False
+        self._steps_beside_frozen += 1
+        return self._steps_beside_frozen < LEARNING_STEPS
 
     # Resuming and taking over -----------------------------------------------------------------------------------------
 

@@ -126,6 +126,7 @@ class Arrangement:
         self._configure()
         self.runner.activate()
         self.runner.begin_step(self.pass_sizes)
+        self.frozen.runner = self.runner
         self.frozen.shares = {}
         self.frozen.divides_gradients = self.kind.divides_rows
         self.frozen.default_shares = way.shares if self.kind.divides_rows else ()

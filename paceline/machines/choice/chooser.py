@@ -228,6 +228,10 @@ class Chooser:
         """Judge the way only by steps with the new codec. Slower ones might make a machine leave for good."""
         self._watch.drop_window()
 
+    def postpone_review(self) -> None:
+        """Leave the steps so far out of the way's review, because the way has yet to reach its speed."""
+        self._watch.drop_window()
+
     def _plan_review(self, review: _Review) -> None:
         """Involve the next pass only if a faster way needs it for a trial, because it then waits for all machines."""
         if self._mesh.size == 1:

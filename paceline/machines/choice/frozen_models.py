@@ -17,6 +17,7 @@ from torch import nn
 from paceline.errors import ModelError
 from paceline.machines.choice.side_calls import SideCalls
 from paceline.machines.divided.divided_batch import DividedBatch
+from paceline.machines.turns.passes import PassesInTurn
 from paceline.model import trees
 from paceline.model.passes.blocks import has_forward
 from paceline.model.passes.forward_wrapper import ForwardWrapper
@@ -25,7 +26,7 @@ from paceline.split.sharing import randomness
 from paceline.split.sharing.call_watch import CallWatch, fingerprint_weights
 from paceline.split.sharing.lazy_tensor import with_values
 from paceline.split.sharing.resumable import Resumable, Steps, run
-from paceline.split.sharing.shared_model import Call, SharedModel
+from paceline.split.sharing.shared_model import Call, SharedModel, WayRunner
 from paceline.split.whole.scope import using_shards
 
 MIN_SHARE = 0.05
@@ -36,12 +37,14 @@ class FrozenModels:
     """All ranks add the same models, and make the same calls of those from `add`.
 
     Attributes:
+        runner: That of the active way. With passes in turn, one machine computes each call whole.
         shares: By a module's name, the proportions of the machines' rows. Without any, every machine computes all.
         default_shares: Those of a module that has not been timed yet.
         divides_gradients: Whether a call may be divided although an input needs its gradient.
     """
 
     def __init__(self, shared: SharedModel, side_calls: SideCalls, seed: int) -> None:
+        self.runner: WayRunner | None = None
         self.shares: Mapping[str, Sequence[float]] = {}
         self.default_shares: Sequence[float] = ()
         self.divides_gradients = False
@@ -119,7 +122,7 @@ class FrozenModels:
         if is_ruled_out or call.is_in_backward or _needs_gradients(call):
             return Resumable(_as_it_is(call), call.forward)
         if not (self.shares.get(name, self.default_shares) and meetings.is_active):
-            return self._side_calls.run(name, call, self._whole, 1.0, is_frozen=True)
+            return self._side_calls.run(name, call, self._undivided, 1.0, is_frozen=True)
         if watch is None:
             watch = watches[place] = CallWatch(module, self._shared.mesh.device)
         return meetings.run_asking(f"a call of {name}", functools.partial(self._divide_if_alike, call, watch))
@@ -144,10 +147,15 @@ class FrozenModels:
         if call.is_recomputation or (call.is_training and any(each.requires_grad for each in module.parameters())):
             return self._whole(call)  # Nothing would add up the machines' terms of its weights' gradients.
         if not shares or (call.is_training and trees.differentiable(call.arguments) and not self.divides_gradients):
-            return self._side_calls.run(name, call, self._whole, 1.0, is_frozen=True)
+            return self._side_calls.run(name, call, self._undivided, 1.0, is_frozen=True)
         share = shares[self._shared.mesh.rank] / sum(shares)
         divide = functools.partial(self._divide, shares)
         return self._side_calls.run(name, call, divide, share, is_frozen=True)
+
+    def _undivided(self, call: Call) -> Any:
+        if isinstance(self.runner, PassesInTurn):
+            return self.runner.skipped_calls.run(call, self._whole)
+        return self._whole(call)
 
     def _whole(self, call: Call, watch: CallWatch | None = None) -> Resumable:
         """Queued backward passes can wait, because they do not use this model's weights."""

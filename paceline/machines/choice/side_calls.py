@@ -13,8 +13,8 @@ from paceline.machines.choice.ways import SideCall
 from paceline.model import trees
 from paceline.model.passes.micro_batches import count_rows
 from paceline.model.passes.trials import read_clock
-from paceline.split.sharing import randomness
-from paceline.split.sharing.lazy_tensor import UnknownShape
+from paceline.split.sharing import huggingface, randomness
+from paceline.split.sharing.lazy_tensor import UnknownShape, origins_of
 from paceline.split.sharing.resumable import Resumable, then
 from paceline.split.sharing.shared_model import Call, SharedModel
 
@@ -65,6 +65,8 @@ class SideCalls:
         model_s = self._gradients.model_s
         result = forward(call)
         is_whole = isinstance(result, Resumable)
+        if not is_whole and any(map(origins_of, trees.tensors(result))):  # This machine has skipped the call.
+            return result
 
         def finish(output: Any) -> Any:
             if call.is_training:  # The ways have counted it as a training pass.
@@ -80,6 +82,7 @@ class SideCalls:
                     is_frozen=is_frozen,
                     has_blocks=not self._blocks.isdisjoint(call.module.modules()),
                     is_differentiated=bool(trees.differentiable(known)),
+                    can_skip=not (call.fills_cache or trees.differentiable(known) or huggingface.find_caches(output)),
                     can_divide=not (call.fills_cache or (is_whole and share < 1))
                     and (record.latest is None or record.latest.can_divide),
                 )

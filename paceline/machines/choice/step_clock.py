@@ -18,6 +18,7 @@ class StepClock:
 
     def __init__(self, shared: SharedModel) -> None:
         self.whole_passes: list[PassTime] = []
+        self._shared = shared
         self._gradients = shared.gradients
         self._deliveries = shared.deliveries
         self._mesh = shared.link_mesh
@@ -88,6 +89,7 @@ class StepClock:
             sharing_s=gradients.sharing_s,
             repeating_s=gradients.repeating_s,
             delayed_s=_read_delay_s(),
+            skipped_s=self._shared.skipped_s,
         )
 
 

@@ -53,6 +53,7 @@ class StepTimes(NamedTuple):
         sharing_s: The part of `model_s` that one process would not need.
         repeating_s: The part of `model_s` in which it has repeated other machines' passes for their side effects.
         delayed_s: The time in which the script's thread was ready to run, but had no core.
+        skipped_s: What one process would add to `script_s`, for the frozen calls that this machine has skipped.
     """
 
     step_s: float
@@ -70,6 +71,7 @@ class StepTimes(NamedTuple):
     sharing_s: float = 0.0
     repeating_s: float = 0.0
     delayed_s: float = 0.0
+    skipped_s: float = 0.0
 
     @property
     def script_s(self) -> float:
@@ -112,7 +114,7 @@ class StepWatch:
         """Whether a change in the links may be that cause."""
 
     def drop_window(self) -> None:
-        """Forget the steps since the last review, because the gradient sum has another codec now."""
+        """Forget the steps since the last review, because later ones will differ, as with another codec."""
         self._window = []
         self._spent_s = 0.0
         self._to_skip = max(self._to_skip, 1)
@@ -246,7 +248,7 @@ def alone_s(profile: Profile, way: Way, observed: Sequence[StepTimes], rank: int
     """Return a machine's step without the others, from passes that it has computed whole. It is 0 without any."""
     times = observed[rank]
     if times.all_passes_s:
-        return times.all_passes_s + times.script_s
+        return times.all_passes_s + times.script_s + times.skipped_s
     whole_s = whole_pass_s(profile, rank, observed)
     if not whole_s or profile.side_calls:
         return 0.0

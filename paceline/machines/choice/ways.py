@@ -175,9 +175,10 @@ class SideCall(Struct):
     """The calls of a module that train nothing, as those of a frozen encoder or a teacher do.
 
     Attributes:
-        is_frozen: Whether the module is from `prepare_frozen`. A prepared one is shared as its training passes are.
+        is_frozen: Whether the module is outside the prepared model, whose calls are shared as its training passes are.
         has_blocks: Whether it is prepared, and a pipeline would divide it.
         is_differentiated: Whether a gradient passes through it to its inputs, which takes as long as the call.
+        can_skip: Whether passes in turn are likely to leave it to the owner of each pass.
         count: The calls in each step.
         times_s: By rank, the time of one call over all rows.
     """
@@ -188,6 +189,7 @@ class SideCall(Struct):
     is_frozen: bool = True
     has_blocks: bool = False
     is_differentiated: bool = False
+    can_skip: bool = False
     can_divide: bool = True
     count: float = 1.0
     times_s: list[float] = []

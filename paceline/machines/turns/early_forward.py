@@ -63,6 +63,11 @@ class EarlyPasses:
         self._reads_results = Habit(lambda: shared.deliveries.waits)
         """Whether the script waits for another machine's result between two passes."""
 
+    @property
+    def are_needed(self) -> bool:
+        """Whether the script waits for one machine's forward pass before it gets to another's batch."""
+        return self._reads_results.is_seen
+
     def on_pass(self, owner: int) -> None:
         self._guesser.on_pass(owner)
         self._reads_results.end_stretch()

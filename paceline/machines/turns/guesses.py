@@ -68,17 +68,30 @@ class Guesser:
         return None
 
 
+def with_later_batch(arguments: Any, preview: Preview, distance: int) -> Any:
+    """Return a call's arguments for the batch that comes `distance` after the current one, or None if not known."""
+    places = _find_places(trees.tensors(arguments), trees.tensors(preview(0)))
+    return None if places is None else _with_batch(arguments, places, trees.tensors(preview(distance)))
+
+
 def _find_places(given: list[Tensor], batch: list[Tensor]) -> list[int | None] | None:
     """Return each given tensor's index in the batch. A scalar, such as a step's number of tokens, may have none."""
     places = []
     for tensor in given:
         same = (index for index, each in enumerate(batch) if each is tensor)
-        moved = (index for index, each in enumerate(batch) if each.device != tensor.device and _is_equal(each, tensor))
+        moved = (index for index, each in enumerate(batch) if _is_converted(each, tensor))
         place = next(same, next(moved, None))
         if place is None and tensor.ndim:  # The script computes this input, as when it adds noise.
             return None
         places.append(place)
     return places
+
+
+def _is_converted(original: Tensor, tensor: Tensor) -> bool:
+    """Return whether `tensor` is `original` on another device, or in another dtype."""
+    if original.shape != tensor.shape or (original.device, original.dtype) == (tensor.device, tensor.dtype):
+        return False
+    return _is_equal(original.to(tensor.dtype), tensor)
 
 
 def _with_batch(arguments: Any, places: list[int | None], batch: list[Tensor]) -> Any:
@@ -89,7 +102,7 @@ def _with_batch(arguments: Any, places: list[int | None], batch: list[Tensor]) -
 
     def replace(tensor: Tensor) -> Tensor:
         place = next(remaining)
-        return (tensor if place is None else batch[place]).to(tensor.device, copy=True)
+        return (tensor if place is None else batch[place]).to(tensor.device, tensor.dtype, copy=True)
 
     return trees.map_tensors(replace, arguments)
 

@@ -23,6 +23,7 @@ from paceline.machines.turns.habits import Habit
 from paceline.machines.turns.model_watch import ModelWatch
 from paceline.machines.turns.replay import Replay
 from paceline.machines.turns.rotation import Rotation, size_of
+from paceline.machines.turns.skipped_calls import SkippedCalls
 from paceline.machines.turns.turn import History, Report, Turn
 from paceline.model import trees
 from paceline.model.passes import micro_batches
@@ -33,7 +34,7 @@ from paceline.protocol.findings import Precaution
 from paceline.split.sharing import outputs, randomness, script_graph
 from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.gradients import BackwardQueue, Delay
-from paceline.split.sharing.lazy_tensor import with_values
+from paceline.split.sharing.lazy_tensor import LazyTensor, is_unfetched, origins_of, with_values
 from paceline.split.sharing.outputs import Handover, Summary
 from paceline.split.sharing.resumable import Resumable, Steps, run
 from paceline.split.sharing.script_graph import CollectedCall
@@ -68,6 +69,7 @@ class PassesInTurn(WayRunner):
         self.black_box = BlackBox(shared, self.rotation)
         self._watch = ModelWatch(shared)
         self._early = EarlyPasses(shared, self.rotation, self._compute)
+        self.skipped_calls = SkippedCalls(shared, self.rotation, self._waits_for_owner)
         self._needs_owner = Habit(lambda: shared.link_mesh.gathers + shared.deliveries.uses_of_held)
         """Whether the script needs all machines or a large output's holder between `backward()` and the next pass."""
         self._shared = shared
@@ -77,12 +79,16 @@ class PassesInTurn(WayRunner):
         self._numbers = itertools.count(1)
         self._takes_shortcuts = Precaution.NO_SHORTCUTS not in shared.mesh.circumstances.precautions
 
+    def _waits_for_owner(self) -> bool:
+        return self._early.are_needed or self._needs_owner.is_seen
+
     def activate(self) -> None:
         self._gradients.queue = self.queue
 
     def deactivate(self) -> None:
         self.black_box.careful = None
         self._early.end_step()
+        self.skipped_calls.forget()
 
     def begin_step(self, sizes: Sequence[int]) -> None:
         self.rotation.plan(sizes)
@@ -92,6 +98,7 @@ class PassesInTurn(WayRunner):
         if self.rotation.taken:
             self.rotation.restart()
             self._early.end_step()
+            self.skipped_calls.end_step()
             self._needs_owner.end_step()
             self._watch.end_step()
 
@@ -110,6 +117,12 @@ class PassesInTurn(WayRunner):
         if self.black_box.careful is not None:
             self.black_box.careful.has_obstacle = True
         return self._shared.whole(call)
+
+    def side_call(self, call: Call) -> Any:
+        """Compute a call of a prepared model that trains nothing, if possible only on the owner of its pass."""
+        if self.black_box.careful is not None:
+            self.black_box.careful.has_obstacle = True
+        return self.skipped_calls.run(call, self._shared.whole)
 
     def loss(self, function: Callable[[Any], Tensor], batch: Any, caller: object, may_queue: bool = False) -> Tensor:
         """Return `function(batch)` as one pass. It must return a scalar, and have no other effect on the script."""
@@ -130,7 +143,8 @@ class PassesInTurn(WayRunner):
         self, function: Callable[..., Any], called: nn.Module | None, caller: object, arguments: Any, may_queue: bool
     ) -> Steps:
         """Make one forward pass on its owner, and return its output on every machine."""
-        if any(type(each) is not Tensor for each in trees.tensors(arguments)):
+        # An input that follows from a skipped call stays lazy, because only `_compute` needs its values.
+        if any(type(each) is not Tensor and not _may_stay_lazy(each) for each in trees.tensors(arguments)):
             arguments = trees.map_tensors(with_values, arguments)
         shared = self._shared
         with self._gradients.overhead():
@@ -224,6 +238,7 @@ class PassesInTurn(WayRunner):
         size = size_of(arguments)
         owner = self.rotation.take(size)
         self._early.on_pass(owner)
+        self.skipped_calls.on_forward(owner)
         self._needs_owner.end_stretch()
         mesh.check_in(f"pass {self.rotation.taken} of a step, on rank {owner}")
         kind = caller, micro_batches.signature(arguments), torch.is_autocast_enabled(mesh.device.type)
@@ -268,7 +283,7 @@ class PassesInTurn(WayRunner):
         """Run the forward pass here, and find out what it has changed."""
         shared = self._shared
         latest = turn.history.latest
-        given = arguments
+        arguments = given = _with_local_values(arguments, may_copy=turn.history.is_quiet)
         # A queued pass needs inputs that the script cannot overwrite. A pass that changes them gets the real ones.
         turn.may_queue &= latest is not None and latest.effects < Effects.OTHER
         if turn.may_queue:
@@ -310,6 +325,7 @@ class PassesInTurn(WayRunner):
         gradients = self._gradients
         self._mesh.check_in("a backward pass")
         self._needs_owner.begin_stretch()
+        self.skipped_calls.on_backward()
         shared.loss_record.add(given[index] for index in sorted(given))
         if turn.batch is not None:
             turn.batch.on_backward(gradients.has_common_gradients)
@@ -404,6 +420,16 @@ class PassesInTurn(WayRunner):
             self._mesh.on_wrong_step(LATE_EFFECTS.format("backward"), LATE_EFFECTS_FIX)
         elif turn.effects:
             turn.history.has_plain_backward = is_plain
+
+
+def _may_stay_lazy(tensor: Tensor) -> bool:
+    return bool(origins_of(tensor)) and not is_unfetched(tensor)
+
+
+def _with_local_values(arguments: Any, may_copy: bool) -> Any:
+    """Compute the lazy inputs. A pass with effects must get the script's own containers, which it may change."""
+    values = {id(each): each.local() for each in trees.tensors(arguments) if isinstance(each, LazyTensor)}
+    return trees.map_tensors(lambda each: values.get(id(each), each), arguments) if values and may_copy else arguments
 
 
 def _boxing(function: Callable[..., Any]) -> Callable[..., list[Any]]:

@@ -69,22 +69,30 @@ class Rotation:
         self._loads[rank] += size
         return rank
 
+    def coming(self, count: int) -> list[int]:
+        """Return the ranks that are likely to compute the next `count` passes.
+
+        >>> Rotation([1, 1]).coming(3)
+        [1, 0, 1]
+        """
+        if self._planned_ranks:
+            return self._planned_ranks[:count]
+        # The coming passes are unknown, so they count as being of the mean size so far.
+        mean_size = sum(self._loads) / self.taken if self.taken else 1
+        loads = list(self._loads)
+        ranks = []
+        for _ in range(count):
+            ranks.append(self._first_free_rank(loads, mean_size))
+            loads[ranks[-1]] += mean_size
+        return ranks
+
     def has_more(self, rank: int, passes: int) -> bool:
         """Return whether `rank` is likely to compute one of the next `passes`.
 
         A rank without further passes sends its gradients during its backward pass. A wrong guess only costs time.
         """
-        if self._planned_ranks:  # The plan lists all remaining passes, so their number is not needed.
-            return rank in self._planned_ranks
-        # The coming passes are unknown, so they count as being of the mean size so far.
-        mean_size = sum(self._loads) / self.taken if self.taken else 1
-        loads = list(self._loads)
-        for _ in range(passes):
-            chosen = self._first_free_rank(loads, mean_size)
-            if chosen == rank:
-                return True
-            loads[chosen] += mean_size
-        return False
+        # A plan lists all remaining passes, so their number is not needed.
+        return rank in (self._planned_ranks or self.coming(passes))
 
     def is_awaited(self, rank: int) -> bool:
         """Return whether another rank will be free well before `rank`, and has yet to get its next batch.

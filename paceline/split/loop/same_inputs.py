@@ -18,7 +18,7 @@ from paceline.split.mesh import RankMesh
 from paceline.split.sharing import input_differences
 from paceline.split.sharing.common_draws import drawing_alike
 from paceline.split.sharing.input_differences import SEED_FIX, Inputs
-from paceline.split.sharing.lazy_tensor import UnknownShape
+from paceline.split.sharing.lazy_tensor import UnknownShape, key_of_values
 from paceline.train import rng_state
 from paceline.utils.log import notice
 from paceline.utils.torch_private import current_graph_task_id
@@ -40,7 +40,10 @@ def checksum(data: Any) -> int:
     """Hash the tensors in nested data. The result is 0 if there are none."""
     result = 0
     for tensor in trees.dense_tensors(data):
-        result = zlib.crc32(as_bytes(tensor), zlib.crc32(str(tensor.shape).encode(), result))
+        key = key_of_values(tensor)  # Reading such a tensor would make a call that this machine has skipped.
+        result = zlib.crc32(
+            as_bytes(tensor) if key is None else key.encode(), zlib.crc32(str(tensor.shape).encode(), result)
+        )
     return result
 
 

@@ -1,6 +1,7 @@
 """Notice whether the calls of a module that trains nothing do more than return their output."""
 
 from collections.abc import Generator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 from paceline.model import trees
 from paceline.model.passes.micro_batches import versions_of
 from paceline.model.passes.model_state import ModelState
+from paceline.model.passes.trials import read_clock
 from paceline.model.random_states import python_random_states
 from paceline.model.tensor_bytes import flat
 from paceline.model.tensor_hashes import digest_of
@@ -32,11 +34,13 @@ class CallWatch:
     Attributes:
         snapshot: The module's state at the latest call, apart from its weights.
         changes: How often that state has changed. Machines with unequal counts may have unequal modules.
+        call_s: The time of the latest observed call.
     """
 
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self.snapshot = Snapshot(module)
         self.changes = 0
+        self.call_s = 0.0
         self._module = module
         self._device = device
         self._quiet_calls = 0
@@ -58,12 +62,17 @@ class CallWatch:
             self.changes += 1
             self._on_restless_call()
 
-    def observe(self, arguments: Any) -> Generator[Any, Any, tuple[Any, bool]]:
-        """Make the call as the steps of a `Resumable`. Return its output, and whether it has had effects."""
+    def observe(
+        self, arguments: Any, scope: AbstractContextManager[object] | None = None
+    ) -> Generator[Any, Any, tuple[Any, bool]]:
+        """Make the call in `scope`, as the steps of a `Resumable`. Return its output, and whether it had effects."""
         containers = ModelState(nn.Module(), [*arguments[0], *arguments[1].values()])
         weights = None if self.is_quiet else fingerprint_weights(self._module)  # A write to `.data` raises no version.
         marks = self._read_marks(arguments)
-        output = yield arguments
+        began_s = read_clock(self._device)
+        with scope or nullcontext():
+            output = yield arguments
+        self.call_s = read_clock(self._device) - began_s
         has_effects = (
             marks != self._read_marks(arguments)
             or bool(self.snapshot.effects()[0] or containers.changed_values())

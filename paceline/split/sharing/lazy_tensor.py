@@ -3,11 +3,15 @@
 A small output *arrives* by itself. Operations on it are recorded, and run when the script reads their result, which
 any machine may do alone. A large output must be *fetched*, by all machines together. If one machine *holds* all of it,
 that machine runs the operations, and sends their small results, so a loss on the logits never moves the logits.
+
+The output of a frozen model may instead have an `Origin`. Any machine can then compute it alone, but one that never
+reads it is spared the work.
 """
 
 import contextlib
 import functools
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -15,7 +19,7 @@ from typing import Any, Protocol
 from weakref import WeakSet
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from paceline.errors import ScriptError
 from paceline.model.passes import kernels
@@ -51,7 +55,39 @@ META = torch.device("meta")
 class Arrival(Protocol):
     """A message that some values depend on."""
 
-    has_arrived: bool
+    @property
+    def has_arrived(self) -> bool: ...
+
+
+class Origin(ABC):
+    """Stands in `Values.arrivals` for a call that machines may skip. See `machines/turns/named_results.py`.
+
+    Attributes:
+        key: Hashes all that the values depend on.
+    """
+
+    key: str
+
+    @property
+    @abstractmethod
+    def has_arrived(self) -> bool:
+        """Whether operations on the values should run at once."""
+
+    @property
+    @abstractmethod
+    def is_computed(self) -> bool:
+        """Whether this machine has made the call."""
+
+    @property
+    @abstractmethod
+    def is_announced(self) -> bool:
+        """Whether another machine has computed the values, from the same inputs and weights."""
+
+    @abstractmethod
+    def derive(
+        self, func: Any, arguments: Any, recorded: list[Values], likes: Sequence[Tensor], device: torch.device
+    ) -> list[Values]:
+        """Return the `recorded` results of an operation on these values, if possible with origins of their own."""
 
 
 class Holder(Protocol):
@@ -80,6 +116,7 @@ class Values:
         is_fetched: Whether all machines must call `get` together.
         own: On the `holder`, the elements.
         local: The copy that the script's operations use, once one has needed it.
+        origin: Identifies the elements on all machines, for as long as they are lazy.
     """
 
     get: Callable[[], Tensor]
@@ -89,6 +126,7 @@ class Values:
     own: Tensor | None = None
     depth: int = 0
     local: Tensor | None = None
+    origin: Origin | None = None
 
     def __post_init__(self) -> None:
         if self.arrivals and not self.is_fetched:
@@ -114,6 +152,7 @@ def release_operands() -> None:
                 values.get = functools.partial(Tensor.detach, values.get())
             values.arrivals = ()
             values.depth = 0
+            values.origin = None
 
 
 def meta(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -163,6 +202,7 @@ class LazyTensor(Tensor, StandIn):
             values.get = _gone
             values.arrivals = ()
             values.own = None
+            values.origin = None
         return _within(values.local, self.base, self.geometry)
 
     def reader(self) -> Callable[[], Tensor]:
@@ -176,7 +216,8 @@ class LazyTensor(Tensor, StandIn):
 
     def held_here(self) -> Tensor:
         """Return the values without a graph, and fetch nothing that this machine holds."""
-        own = self.elements.own
+        values = self.elements
+        own = values.own if values.origin is None else values.get()  # With a local copy, it would lose its origin.
         return self.local() if own is None else _within(own, self.base, self.geometry)
 
     @classmethod
@@ -286,7 +327,7 @@ def _postponed_scalar(func: Any, args: Any, kwargs: dict[str, Any]) -> LazyTenso
     loss = args[0] if args else None
     if kwargs or not (isinstance(loss, LazyTensor) and loss.is_pending) or loss.elements.is_fetched:
         return None
-    if loss.ndim or not loss.is_floating_point():
+    if loss.elements.origin is not None or loss.ndim or not loss.is_floating_point():
         return None
     if func is torch.ops.aten.detach.default:
         return LazyTensor(loss.elements, loss.base, loss.device, loss.geometry.detach())
@@ -348,11 +389,17 @@ def _lazy_results(
     holder = next((each.elements.holder for each in pending if each.elements.is_fetched), None)
     if holder is None:
         results = _record(func, args, kwargs, pending, len(leaves))
+        if results is not None and (origin := _origin_of(pending)) is not None:
+            results = origin.derive(func, (args, kwargs), results, leaves, device)
     else:
         results = _run_on_holder(holder, func, args, kwargs, leaves)
     if results is None:
         return NotImplemented
     return tree_unflatten([LazyTensor(*pair, device) for pair in zip(results, leaves, strict=True)], structure)
+
+
+def _origin_of(pending: Sequence[LazyTensor]) -> Origin | None:
+    return next((each.elements.origin for each in pending if each.elements.origin is not None), None)
 
 
 def _run_on_holder(holder: Holder, func: Any, args: Any, kwargs: dict[str, Any], likes: list[Tensor]) -> list[Values]:
@@ -372,6 +419,8 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
     leaves, structure = tree_flatten((args, kwargs))
     others = [each for each in leaves if isinstance(each, Tensor) and not any(each is lazy for lazy in pending)]
     depth = 1 + max(each.elements.depth for each in pending)
+    if _origin_of(pending) is not None:  # Copying the noise for a frozen encoder's output costs less than the encoder.
+        others = [each for each in others if isinstance(each, nn.Parameter)]
     if depth > MAX_DEPTH or any(each.nbytes > MAX_COPIED_BYTES for each in others):
         return None
 
@@ -382,10 +431,11 @@ def _record(func: Any, args: Any, kwargs: dict[str, Any], pending: list[LazyTens
         return lambda: value
 
     sources = list(map(source, leaves))
+    device_type = pending[0].device.type  # If `run` referred to the operands, a write would make a reference cycle.
 
     @functools.cache
     def run() -> list[Tensor]:
-        with torch.no_grad(), torch.inference_mode(False), torch.autocast(pending[0].device.type, enabled=False):
+        with torch.no_grad(), torch.inference_mode(False), torch.autocast(device_type, enabled=False):
             args, kwargs = tree_unflatten([get() for get in sources], structure)
             sources.clear()
             if schema_of(func).is_mutable:
@@ -408,7 +458,10 @@ def _record_write(func: Any, args: Any, kwargs: dict[str, Any], pending: list[La
     is_whole = (target.shape, target.stride()) == (target.base.shape, target.base.stride())
     if not is_whole or (found := _record(func, args, kwargs, pending, 1)) is None:
         return NotImplemented
+    if (origin := _origin_of(pending)) is not None:
+        found = origin.derive(func, (args, kwargs), found, [target.base], target.device)
     values = target.elements
+    values.origin = found[0].origin
     values.get = found[0].get
     values.arrivals = found[0].arrivals
     values.depth = found[0].depth
@@ -462,6 +515,19 @@ def detached(tensor: Tensor) -> Tensor:
 def is_unfetched(tensor: Tensor) -> bool:
     """Return whether this is a large output whose values are still on another machine."""
     return isinstance(tensor, LazyTensor) and tensor.elements.is_fetched and tensor.is_pending
+
+
+def key_of_values(tensor: Tensor) -> str | None:
+    """Return what identifies a tensor's values without computing them, if it has an origin."""
+    if not isinstance(tensor, LazyTensor) or (origin := tensor.elements.origin) is None:
+        return None
+    return repr((origin.key, tensor.base.stride(), tensor.shape, tensor.stride(), tensor.storage_offset()))
+
+
+def origins_of(tensor: Tensor) -> list[Origin]:
+    """Return what a tensor still needs of the calls that machines may skip."""
+    arrivals = tensor.elements.arrivals if isinstance(tensor, LazyTensor) else ()
+    return [each for each in arrivals if isinstance(each, Origin) and not each.has_arrived]
 
 
 def with_values(tensor: Tensor) -> Tensor:

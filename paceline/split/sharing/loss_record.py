@@ -8,7 +8,7 @@ and tensors that this machine's script has passed to each operation.
 
 import functools
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 import torch
@@ -16,7 +16,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from paceline.model.passes.trials import is_auditing
-from paceline.split.sharing.lazy_tensor import LazyTensor, is_unfetched
+from paceline.split.sharing.lazy_tensor import LazyTensor, Origin, is_unfetched, origins_of
 
 SAMPLED_ELEMENTS = 4096
 PROJECTIONS = 4
@@ -38,7 +38,7 @@ class LossSummary(Struct, array_like=True):
 
     Attributes:
         numbers: The constants of its operations.
-        tensors: For each tensor, the norm of its sample and then the sums.
+        tensors: For each tensor, the norm of its sample and then the sums. One that this machine has skipped has none.
         has_half_precision: Whether any tensor had 16 bits or fewer.
     """
 
@@ -58,7 +58,8 @@ class LossSummary(Struct, array_like=True):
         for ours, theirs in zip(self.numbers, other.numbers, strict=True):
             if abs(ours - theirs) > NUMBER_TOLERANCE * max(abs(ours), abs(theirs)):
                 return True
-        for (our_norm, *our_sums), (their_norm, *their_sums) in zip(self.tensors, other.tensors, strict=True):
+        pairs = [pair for pair in zip(self.tensors, other.tensors, strict=True) if all(pair)]
+        for (our_norm, *our_sums), (their_norm, *their_sums) in pairs:
             if math.dist(our_sums, their_sums) > tolerance * max(our_norm, their_norm):
                 return True
         return False
@@ -74,7 +75,7 @@ class LossRecord:
     def __init__(self) -> None:
         self.is_on = False
         self._numbers: list[float] = []
-        self._samples: list[Callable[[], Tensor]] = []
+        self._samples: list[Callable[[], Tensor | None]] = []
         self._is_comparable = True
 
     def add(self, values: Iterable[object]) -> None:
@@ -93,9 +94,10 @@ class LossRecord:
         if not isinstance(tensor, LazyTensor):
             sample = _sample(tensor)
             self._samples.append(lambda: sample)
+        elif tensor.elements.origin is not None and tensor.elements.origin.is_computed:
+            self._add_tensor(tensor.held_here())  # A later sample would keep all of its values until then.
         elif not is_unfetched(tensor):
-            read = tensor.reader()
-            self._samples.append(lambda: _sample(read()))
+            self._samples.append(functools.partial(_sample_unless_skipped, tensor.reader(), origins_of(tensor)))
 
     def skip_step(self) -> None:
         """Leave this step out, because the machines have drawn different noise on purpose."""
@@ -112,8 +114,16 @@ class LossRecord:
         if not (self.is_on and is_comparable):
             return None
         tensors = [read() for read in samples]
-        has_half_precision = any(each.is_floating_point() and each.itemsize < 4 for each in tensors)
-        return LossSummary(numbers, list(map(_reduce, tensors)), has_half_precision)
+        has_half_precision = any(
+            each is not None and each.is_floating_point() and each.itemsize < 4 for each in tensors
+        )
+        return LossSummary(numbers, [[] if each is None else _reduce(each) for each in tensors], has_half_precision)
+
+
+def _sample_unless_skipped(read: Callable[[], Tensor], origins: Sequence[Origin]) -> Tensor | None:
+    """A skipped call need not be made for a comparison, if another machine has made it with the same inputs."""
+    skipped = [each for each in origins if not (each.has_arrived or each.is_computed)]
+    return None if skipped and all(each.is_announced for each in skipped) else _sample(read())
 
 
 def _sample(tensor: Tensor) -> Tensor:

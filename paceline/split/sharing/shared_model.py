@@ -104,6 +104,7 @@ class SharedModel:
         open_passes: The passes whose backward pass may still need the other ranks.
         steps: Returns the number of the script's steps, which a resumed run continues.
         micro_batches_run: Varies the seeds of passes that were not seen to draw.
+        skipped_s: The time that this rank has saved by leaving calls that train nothing to other ranks.
         audit_budget: The time of the trials and audits.
         pass_check: Compares the machines' passes, and `loss_record` has what their losses are compared by.
         route: Gets each call, and the function that shares it. It may compute the call on this rank instead.
@@ -145,6 +146,7 @@ class SharedModel:
         self.steps: Callable[[], int] = lambda: 0
         self.own_inputs = OwnInputs(self.channel, lambda: self.steps())
         self.micro_batches_run = 0
+        self.skipped_s = 0.0
         self.audit_budget = Budget(mesh)
         self.pass_check = PassCheck()
         self.loss_record = self.channel.loss_record
