@@ -106,9 +106,9 @@ class BaseWorker(ABC):
         """Move a model that the loop calls but does not train, such as a teacher, to this worker's device.
 
         It is no part of the run's weights or checkpoints, and keeps its mode and `requires_grad`. With `machines`, all
-        of them get machine 0's values. Its calls are then timed with the step, and divided by rows where that is
-        faster, so every machine must make the same calls, and none in the loader. A call in which its own weights need
-        a gradient is computed whole on every machine.
+        of them get machine 0's values. Its calls are then timed with the step, and divided by rows or left to the
+        machine of each pass where that is faster. Every machine must therefore make the same calls, and none in the
+        loader. A call in which its own weights need a gradient is computed whole on every machine.
 
         Args:
             model: The model. Pass it before or after `prepare`, and before the loop.

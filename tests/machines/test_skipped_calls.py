@@ -4,11 +4,13 @@ import copy
 
 import pytest
 import torch
+from torch import nn
 from torch.nn import functional as F
 
 from paceline.errors import CheckFailed
 from paceline.protocol.findings import Precaution
 from tests.machines.frozen_loops import LATE, PASSES, STEPS, Encoder, Loop, Probe, compare, diffusion, on_machines
+from tests.support.terminals import execute
 
 LARGE = 9000
 """A row of this width is too large to be sent unasked."""
@@ -128,6 +130,27 @@ def test_a_late_read_gets_the_input_the_mode_and_the_attributes_of_the_call(widt
         return values
 
     assert last_calls(compare("turns", one_pass, width=width)) == [1, 1]
+
+
+def test_inference_mode_may_reshape_and_convert_an_output():
+    def one_pass(loop, x):
+        with torch.inference_mode():
+            features = loop.encoder(x).T.reshape(4, 4).reshape(-1).float().to(torch.float64).view(4, 4)
+            features = features.T.contiguous().to("cpu")
+        loss = loop.model(features.clone()).square().mean()
+        loss.backward()
+        return loss.detach()
+
+    compare("turns", one_pass)
+
+
+def test_the_loops_own_batch_norm_keeps_its_statistics():
+    def one_pass(loop, x):
+        norm = vars(loop).setdefault("norm", nn.BatchNorm1d(4, affine=False).double())
+        loop.model(F.batch_norm(loop.encoder(x), norm.running_mean, norm.running_var, training=True)).sum().backward()
+        return norm.running_mean.clone()
+
+    compare("turns", one_pass)
 
 
 @both_sizes
@@ -286,3 +309,54 @@ def test_machines_that_train_on_other_values_are_still_noticed(width, place):
         return 0.0
 
     assert all(on_machines("turns", lambda loop: loop.train(one_pass) and loop.has_other_loss, width=width))
+
+
+# An unmodified program ------------------------------------------------------------------------------------------------
+
+PROGRAM = """
+import os, sys
+import torch
+from accelerate import Accelerator
+from paceline.machines.choice import frozen_search
+from paceline.machines.turns import call_sites
+
+frozen_search.MIN_SHARE = frozen_search.MIN_STEP_S = call_sites.MIN_CALL_S = call_sites.MIN_GAIN = 0.0
+
+class Encoder(torch.nn.Linear):
+    def forward(self, rows):
+        os.environ["ROWS"] += "x" * len(rows)  # No snapshot covers this.
+        return super().forward(rows)
+
+accelerator = Accelerator(gradient_accumulation_steps=2)
+torch.manual_seed(0)
+encoder = Encoder(4, 9000).requires_grad_(False).eval().double()
+model = torch.nn.Sequential(torch.nn.Linear(9000, 4), torch.nn.Linear(4, 4)).double()
+loader = torch.utils.data.DataLoader(torch.randn(32 * int(sys.argv[1]), 4).double(), int(sys.argv[1]))
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1e-4), loader)
+counts = []
+for number, rows in enumerate(loader):
+    os.environ["ROWS"] = ""
+    with accelerator.accumulate(model):
+        latents = encoder(rows)
+        accelerator.backward(model(latents + torch.randn_like(latents)).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+    counts.append(len(os.environ["ROWS"]))
+    if accelerator.is_main_process and number in (20, 21):
+        print(latents.std().item(), encoder(torch.ones(2, 4).double()).sum().item())
+weights = accelerator.get_state_dict(model)
+if accelerator.is_main_process:
+    torch.save((weights, min(map(sum, zip(counts[::2], counts[1::2])))), sys.argv[2])
+"""
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("flag", "rows"), [("--turns", 1), ("--shares", 2)])
+def test_an_unmodified_program_encodes_half_of_its_rows_on_each_machine(tmp_path, flag, rows):
+    pytest.importorskip("accelerate")
+    (tmp_path / "train.py").write_text(PROGRAM)
+    execute(tmp_path, f"python train.py {rows} plain.pt")
+    said = execute(tmp_path, f"paceline run --machines 2 {flag} 1,1 -- python train.py {rows} shared.pt")
+    weights, step_rows = torch.load(tmp_path / "plain.pt")
+    torch.testing.assert_close(torch.load(tmp_path / "shared.pt"), (weights, step_rows // 2), rtol=0, atol=1e-10)
+    assert "alone" not in said

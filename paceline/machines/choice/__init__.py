@@ -12,7 +12,8 @@ Read it in this order:
 4. `chooser.py` decides, when `step_watch.py` asks for it. `announcer.py` says so in the words of `report.py` and
    `speed.py`. `whole_step.py` covers a first step with several models. `memory_watch.py` and `memory_limits.py`
    cover a way that does not fit.
-5. `side_calls.py` times the calls that train nothing, and `frozen_models.py` divides those of `prepare_frozen`.
+5. `side_calls.py` times the calls that train nothing, and `frozen_models.py` shares those of frozen models.
+   `frozen_search.py` finds the ones that a program has not prepared.
    `repeated_work.py` measures what stays unshared, and suggests `--workers`.
 6. `differentiation.py` serves the backward passes that only one machine can make.
 7. `sum_compression.py` chooses the bits of the gradient sum, also for a way that the job has given.

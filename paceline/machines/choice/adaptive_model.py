@@ -419,6 +419,7 @@ class AdaptiveModel(WayRunner):
         if not (has_other_models and isinstance(self._runner, PassesInTurn)):
             return False
         self._steps_beside_frozen += 1
+        self._side_calls.have_tried_skipping = self._steps_beside_frozen > LEARNING_STEPS + 1
         return self._steps_beside_frozen < LEARNING_STEPS
 
     # Resuming and taking over -----------------------------------------------------------------------------------------

@@ -145,7 +145,9 @@ def _side_call(profile: Profile, way: Way, call: SideCall) -> _SharedCall:
     kind = KINDS[way.kind]
     whole_s = [call.times_s[rank] * (1 + call.is_differentiated) for rank in way.members]
     whole = _SharedCall((), whole_s, max(whole_s))
-    is_part_of_pass = profile.is_library_loss or (call.can_skip and not profile.is_serial)
+    is_part_of_pass = profile.is_library_loss or (
+        call.can_skip and call.count >= profile.passes and not profile.is_serial
+    )
     if kind.takes_whole_passes and is_part_of_pass:
         busy_s = [each * share / sum(way.shares) for each, share in zip(whole_s, way.shares, strict=True)]
         return _SharedCall((), busy_s, max(busy_s))

@@ -1,7 +1,7 @@
 """Measure the part of a step that the machines do not share, and give the `--workers` command that divides it.
 
-Machines share only the calls of prepared models. To share a frozen encoder or a generation too, paceline would have to
-guess that every machine makes those calls alike. Workers divide such work without a guess, because each has its batch.
+Machines share only the calls of prepared and frozen models, and not a generation or the loading of data. Workers divide
+such work too, because each has its own batch.
 """
 
 import contextlib
@@ -165,7 +165,7 @@ def advice(sample: Sample, job: Job, *, is_alone: bool, can_gain: bool) -> list[
     if is_alone:
         finding = f"One machine does all the work, and spends {amount} on loading and computing its batches."
     else:
-        examples = "frozen models, generation, loading data or a batch of one row"
+        examples = "generation, loading data or a step of one row"
         finding = f"Every machine repeats {amount}, in work that is not shared, such as {examples}."
     if not can_gain:
         return [finding]

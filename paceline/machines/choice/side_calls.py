@@ -34,13 +34,19 @@ MAX_REMEMBERED = 4096
 class _Record:
     latest: SideCall | None = None
     calls: int = 0
+    was_skipped: bool = False
     times_s: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
 
 
 class SideCalls:
-    """Each machine times its real calls. They communicate only in `gather`."""
+    """Each machine times its real calls. They communicate only in `gather`.
+
+    Attributes:
+        have_tried_skipping: Whether the machines have taken turns for long enough to show which calls they skip.
+    """
 
     def __init__(self, shared: SharedModel) -> None:
+        self.have_tried_skipping = False
         self._mesh = shared.link_mesh
         self._gradients = shared.gradients
         self._blocks = {unit.module for unit in shared.placement.blocks}
@@ -66,6 +72,7 @@ class SideCalls:
         result = forward(call)
         is_whole = isinstance(result, Resumable)
         if not is_whole and any(map(origins_of, trees.tensors(result))):  # This machine has skipped the call.
+            record.was_skipped = True
             return result
 
         def finish(output: Any) -> Any:
@@ -97,7 +104,12 @@ class SideCalls:
     def gather(self) -> list[SideCall]:
         """Return the calls that a usual step makes on every machine. All ranks call this."""
         own = {
-            name: replace(record.latest, count=count, times_s=[median_low(record.times_s)])
+            name: replace(
+                record.latest,
+                count=count,
+                times_s=[median_low(record.times_s)],
+                can_skip=record.was_skipped or (record.latest.can_skip and not self.have_tried_skipping),
+            )
             for name, record in self._records.items()
             if record.latest is not None and (count := median_low([each[name] for each in self._steps] or [0]))
         }

@@ -43,6 +43,8 @@ def largest_loss(profile: Profile, way: Way, observed: Sequence[StepTimes], mach
     ]
     mean_s = sum(each.model_s for each in own) / count
     balanced_s = 1 / sum(1 / (each or 1) for each in passes_s)  # if the work could be divided at will, and for free
+    # For each frozen call that a machine computes, it skips one of each other machine's.
+    repeated_s = max(0.0, busiest.script_s - busiest.skipped_s / max(1, count - 1))
 
     link = (
         "the stages wait for each other and for the link"
@@ -52,7 +54,7 @@ def largest_loss(profile: Profile, way: Way, observed: Sequence[StepTimes], mach
     losses_s = {
         link: min(each.waited_s for each in own),
         "every machine repeats some work, such as loading batches, frozen models and the optimizer's step": (
-            busiest.script_s * (1 - 1 / count) + busiest.overhead_s + max(0.0, mean_s - balanced_s)
+            repeated_s * (1 - 1 / count) + busiest.overhead_s + max(0.0, mean_s - balanced_s)
         ),
     }
     if max(passes_s) > NOISE * min(passes_s) > 0:

@@ -9,5 +9,7 @@ A pass is the script's own call on its own batch, so nothing is inferred about t
    `delay_audit.py` checks that the queue changes no gradient. `model_watch.py` keeps its comparisons of a large model
    cheap, and `early_forward.py` overlaps the forward passes if `habits.py` sees the script wait for them.
    `turn.py` has the records that these share.
-4. `evaluation.py` shares the batches of an evaluation.
+4. `skipped_calls.py` leaves the call of a frozen model to the owner of its pass, where `call_sites.py` allows that.
+   `named_results.py` gives the other machines what they read of its output.
+5. `evaluation.py` shares the batches of an evaluation.
 """

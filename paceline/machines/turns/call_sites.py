@@ -27,7 +27,7 @@ MAX_CALLS_PER_PASS = 4
 """A site with more calls between two training passes belongs to an evaluation or a generation."""
 
 MIN_CALL_S = 0.005
-MIN_GAIN = 3.0
+MIN_GAIN = 5.0
 """A call must take so long, and so many times as long as finding its key."""
 
 MAX_NEEDED_CALLS = 8
@@ -105,12 +105,12 @@ class CallSite:
         self._forms: dict[str, Form] = {}
         self._agreements = 0
 
-        self._expected: list[tuple[Announcement, bool]] = []
-        """For each call of this step, what the others say about it, and whether this machine is its owner."""
+        self._expected: list[tuple[Announcement, int | None]] = []
+        """For each call of this step, its announcement, and its owner's machine number unless that is our own."""
         self._is_common = False
         """Whether another machine has ever announced one of these calls."""
         self._was_step_alike = False
-        """Whether the previous step's calls were all announced, apart from this machine's own."""
+        """Whether the previous step's calls were all announced by their owners, apart from this machine's own."""
         self._skipped_calls = 0
         self._needed_calls = 0
         self._needed_in_a_row = 0
@@ -191,14 +191,19 @@ class CallSite:
         self._weights = weights
         self._layout = layout
 
-    def expect(self, key: str, is_owner: bool) -> None:
-        """Note a call, which its owner should announce before the step ends."""
-        self._expected.append((self._announcements.of(key), is_owner))
+    def expect(self, key: str, owner: int) -> None:
+        """Note a call, which the rank `owner` should announce before the step ends."""
+        mesh = self._announcements.mesh
+        self._expected.append((self._announcements.of(key), None if owner == mesh.rank else mesh.machines[owner]))
+
+    def known_form(self, keyed: KeyedCall) -> Form | None:
+        """Return the form of an earlier output for inputs of the same shapes."""
+        return None if self._is_ruled_out else self._forms.get(keyed.shapes)
 
     def skippable_form(self, keyed: KeyedCall) -> Form | None:
         """Return the form of the call's output if machines may skip the call."""
         assert self._watch is not None
-        form = self._forms.get(keyed.shapes)
+        form = self.known_form(keyed)
         if form is None or not (self._is_common and self._watch.is_quiet and self._agreements >= MIN_AGREEMENTS):
             return None
         # Once the weights have changed, a machine can get a skipped call's output only if that has been sent.
@@ -224,6 +229,7 @@ class CallSite:
         known = self._forms.get(keyed.shapes)
         is_as_expected = form is not None and (known is None or known.description == form.description)
         self._is_ruled_out |= not is_as_expected or self.is_costly is False
+        self._is_ruled_out |= self._has_changing_weights and form is not None and not form.is_small
         self._agreements += known is not None
         if form is not None and len(self._forms) < MAX_SHAPES:
             self._forms[keyed.shapes] = form
@@ -254,8 +260,8 @@ class CallSite:
         self._watched_steps += bool(expected)
         if expected and not self._is_common and not self._is_ruled_out:
             self._read_weights()  # The script may move the module to the CPU after each call.
-        self._is_common |= any(announcement.is_heard for announcement, _ in expected)
-        self._was_step_alike = bool(expected) and all(each.is_heard or is_own for each, is_own in expected)
+        self._is_common |= any(announcement.senders for announcement, _ in expected)
+        self._was_step_alike = bool(expected) and all(owner in (None, *each.senders) for each, owner in expected)
         if self._skipped_calls:
             has_saved_work = self._needed_calls < self._skipped_calls
             self._needed_in_a_row = 0 if has_saved_work else self._needed_in_a_row + self._skipped_calls

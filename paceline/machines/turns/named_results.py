@@ -55,9 +55,9 @@ def _describe(leaf: Any) -> str | None:
 
 @dataclass(eq=False)
 class Announcement:
-    """What other machines have said about one key so far."""
+    """What other machines have said about one key so far. `senders` has their machine numbers."""
 
-    is_heard: bool = False
+    senders: frozenset[int] = frozenset()
     payload: bytes | None = None
 
 
@@ -92,12 +92,12 @@ class Announcements:
             self._of_previous_step = self._of_this_step
             self._of_this_step = []
 
-    def _on_message(self, _machine: int, message: Bytes) -> None:
+    def _on_message(self, machine: int, message: Bytes) -> None:
         key, payload = msgspec.msgpack.decode(message, type=tuple[str, bytes | None])
         announcement = self.of(key)
         with self._lock:
             self._of_this_step.append(announcement)
-        announcement.is_heard = True
+        announcement.senders |= {machine}
         if payload is not None:
             announcement.payload = payload
         self.mesh.wake()
@@ -160,7 +160,7 @@ class NamedResult(Origin):
 
     @property
     def is_announced(self) -> bool:
-        return self._announcement.is_heard
+        return bool(self._announcement.senders)
 
     @property
     def has_arrived(self) -> bool:

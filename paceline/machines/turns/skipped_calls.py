@@ -97,9 +97,9 @@ class SkippedCalls:
             for site in self._sites.values():
                 site.end_step()
         for call in self._previous_calls:
-            if isinstance(call, _SkippedCall) and call.can_compute():
+            call.is_settled = call.can_compute()
+            if call.is_settled and isinstance(call, _SkippedCall):
                 call.compute()
-            call.is_settled = call.is_settled or call.is_computed
         self._previous_calls = self._calls
         self._calls = weakref.WeakSet()
 
@@ -121,7 +121,7 @@ class SkippedCalls:
             return whole(call)
         owner = self._rotation.coming(1)[0] if self._open_owner is None else self._open_owner
         is_owner = owner == self._mesh.rank
-        site.expect(keyed.key, is_owner)
+        site.expect(keyed.key, owner)
         form = site.skippable_form(keyed)
         if is_owner or form is None or not site.is_worth_skipping:
             computed = whole(call)
@@ -158,12 +158,14 @@ class SkippedCalls:
             is_shared = site.is_learning or (is_owner and form is not None)
             with self._shared.gradients.around_shared_work() if is_shared else contextlib.nullcontext():
                 output = yield from _around(whole, functools.partial(self._observe, site, keyed, form))
-        if site.is_costly:
-            self._announcements.send(keyed.key)
-        if form is None:
+        known = form or site.known_form(keyed)
+        if known is None or not site.is_costly:
             return output
+        # This announces an owner's tensors, also to a machine that has begun to skip a step earlier than expected.
+        self._announcements.send(keyed.key)
+        lazy = self._lazy_output(keyed.key, known, CallState(is_owner), Form.distinct_tensors(output).__getitem__)
         # The script's arithmetic must find lazy tensors here too, so that all machines give its results the same keys.
-        return self._lazy_output(keyed.key, form, CallState(is_owner), Form.distinct_tensors(output).__getitem__)
+        return output if form is None else lazy
 
     def _observe(self, site: CallSite, keyed: KeyedCall, form: Form | None, arguments: Any) -> Steps:
         mesh = self._mesh

@@ -41,9 +41,8 @@ def checksum(data: Any) -> int:
     result = 0
     for tensor in trees.dense_tensors(data):
         key = key_of_values(tensor)  # Reading such a tensor would make a call that this machine has skipped.
-        result = zlib.crc32(
-            as_bytes(tensor) if key is None else key.encode(), zlib.crc32(str(tensor.shape).encode(), result)
-        )
+        values = as_bytes(tensor) if key is None else key.encode()
+        result = zlib.crc32(values, zlib.crc32(str(tensor.shape).encode(), result))
     return result
 
 

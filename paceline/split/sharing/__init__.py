@@ -12,7 +12,7 @@ Read the modules in this order:
    whose buckets `link_peers.py` carries and `link_meter.py` times.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
    and `lazy_tensor.py` stands for it meanwhile. `script_graph.py` makes it differentiable.
-5. `snapshots.py` and `kept_graphs.py` notice other effects of a pass. `dataflow.py` and `comparison.py` examine trial
-   passes, and `stage_graphs.py` the script's loss.
+5. `snapshots.py` and `kept_graphs.py` notice other effects of a pass, and `call_watch.py` those of a frozen model.
+   `dataflow.py` and `comparison.py` examine trial passes, and `stage_graphs.py` the script's loss.
 6. `randomness.py`, `common_draws.py` and `huggingface.py` keep random streams and caches in step.
 """

@@ -315,7 +315,11 @@ def _postponed(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if likes is None:
         return NotImplemented
     if func.is_view:
-        return _lazy_views(args[0], likes)
+        # In inference mode, `reshape` and `to` arrive here whole, and count as views even when they copy.
+        if len(tensors) > 1 or kwargs.get("device") not in (None, tensors[0].device):
+            return NotImplemented
+        if tree_leaves(likes)[0].untyped_storage() is pending[0].geometry.untyped_storage():
+            return _lazy_views(args[0], likes)
     if schema_of(func).is_mutable:
         return _record_write(func, args, kwargs, pending)
     device = kwargs.get("device") or next((each.device for each in tensors if not each.is_cpu), pending[0].device)
@@ -340,6 +344,8 @@ def _postponed_scalar(func: Any, args: Any, kwargs: dict[str, Any]) -> LazyTenso
 def _may_wait(func: Any, kwargs: dict[str, Any], tensors: Sequence[Tensor], pending: Sequence[LazyTensor]) -> bool:
     """Return whether an operation gives the same result if it runs later, or only on the holder of its operands."""
     if torch.Tag.nondeterministic_seeded in func.tags or torch.Tag.inplace_view in func.tags:
+        return False
+    if any(name in func.__name__ for name in ("batch_norm", "instance_norm")):  # They write to statistics unannounced.
         return False
     fetched = [each for each in pending if each.elements.is_fetched]
     holders = {each.elements.holder for each in fetched}
