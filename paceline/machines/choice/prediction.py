@@ -145,10 +145,8 @@ def _side_call(profile: Profile, way: Way, call: SideCall) -> _SharedCall:
     kind = KINDS[way.kind]
     whole_s = [call.times_s[rank] * (1 + call.is_differentiated) for rank in way.members]
     whole = _SharedCall((), whole_s, max(whole_s))
-    is_part_of_pass = profile.is_library_loss or (
-        call.can_skip and call.count >= profile.passes and not profile.is_serial
-    )
-    if kind.takes_whole_passes and is_part_of_pass:
+    is_skipped = call.can_skip and call.count >= profile.passes and not profile.is_serial
+    if kind.takes_whole_passes and (profile.is_library_loss or is_skipped):  # The calls are part of the passes.
         busy_s = [each * share / sum(way.shares) for each, share in zip(whole_s, way.shares, strict=True)]
         return _SharedCall((), busy_s, max(busy_s))
     if not (call.can_divide and kind.can_divide(profile, call) and 1 < len(whole_s) <= call.rows):
