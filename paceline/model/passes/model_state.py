@@ -264,6 +264,11 @@ class ModelState:
             value = pending.pop()
             if isinstance(value, nn.Module) and value is not self._model and not is_script(type(value).__module__):
                 value = vars(value)
+            elif (
+                isinstance(value, functools.partial)
+                and package_of(getattr(value.func, "__module__", None)) == "paceline"
+            ):
+                pending += value.args
             if id(value) not in found:
                 found.add(id(value))
                 pending += _items(saved.get(id(value), ()))

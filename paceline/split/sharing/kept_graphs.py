@@ -70,7 +70,7 @@ class KeptGraphs:
     def _count_references(self) -> dict[int, int]:
         """Return by id the number of references to each new tensor that still exists and has a graph."""
         alive = (each() for each in self._tensors)
-        tensors = {id(each): each for each in alive if each is not None and each.grad_fn is not None}
+        tensors = {id(each): each for each in alive if each is not None and not each.is_leaf}
         return {key: delays.count_references(tensors, key) for key in tensors}
 
     def _has_other_references(self, box: list[Any]) -> bool:
