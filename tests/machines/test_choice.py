@@ -434,3 +434,15 @@ def test_only_trained_weights_take_time_to_move():
     assert prediction.moving_s(profile(480, [4, 4]), stages, alone) == pytest.approx(6 * 160 * MB * 8 / 100e6)
     assert prediction.moving_s(profile(480, [4, 4]), shared, alone) == 0
     assert prediction.moving_s(profile(0, [4, 4]), stages, alone) == 0
+
+
+def test_a_way_whose_first_steps_were_a_little_slow_is_timed_once_more():
+    def steps_until_review():
+        return next(count for count in range(1, 99) if watch.add([in_turns(1.1)] * 2))
+
+    watch = StepWatch()
+    assert steps_until_review() == 5
+    assert not watch.look_again(step_s=2.0, alone_s=1.0)
+    assert watch.look_again(step_s=1.1, alone_s=1.0)
+    assert steps_until_review() == 3
+    assert not watch.look_again(step_s=1.1, alone_s=1.0)

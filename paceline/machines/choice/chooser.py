@@ -239,6 +239,8 @@ class Chooser:
         began_s = time.monotonic()
         found = self._improvements(review, review.profile)[:1] if self._mesh.is_leader else []
         found = self._mesh.broadcast(found, name="a review of the way", kind=list[Prediction])
+        if found and found[0].way == step_watch.ALONE and self._watch.look_again(review.step_s, found[0].step_s):
+            found = []
         self._review = review if found else None
         if not found or not self._arrangement.kind.takes_whole_passes:
             return

@@ -34,6 +34,9 @@ MIN_SWITCH_GAIN = 0.08
 MIN_BALANCE_GAIN = 0.04
 """Another way on several machines must save this share of a step. Another balance is predicted better."""
 
+CLOSE_CALL = 1.25
+"""A way's first steps must be slower than one machine's by this factor for the others to leave at once."""
+
 MAX_SENDING_S_PER_BYTE = 1e-8
 """Even a slow codec takes less for a byte of gradients, so further time in sharing has another cause."""
 
@@ -108,6 +111,7 @@ class StepWatch:
         self._spent_s = 0.0
         self._window: list[Sequence[StepTimes]] = []
         self._reference: list[StepTimes] | None = None
+        self._has_looked_again = False
         self._insists = self.has_changed = False
         """Whether the latest review has another cause than that the way is new."""
         self.may_links_differ = False
@@ -125,6 +129,14 @@ class StepWatch:
         if leader_s := alone_s(profile, way, observed, rank=0):
             # Passes in turn are timed beside the sum's threads, which slow them, so a small gain may be none.
             self.measured_s[ALONE] = leader_s * (1 - MIN_GAIN * KINDS[way.kind].takes_whole_passes)
+
+    def look_again(self, step_s: float, alone_s: float) -> bool:
+        """Review a few more steps before machines leave for good, if a way's first ones were only a little slow."""
+        if self.has_changed or self._has_looked_again or step_s > CLOSE_CALL * alone_s:
+            return False
+        self._has_looked_again = True
+        self._reference = None
+        return True
 
     def insist(self) -> None:
         """Review the next window even if it shows no change."""
