@@ -438,6 +438,16 @@ def skip_compiling_frame(skips_callees: bool) -> Any:
     return dynamo.ConvertFrameReturn(frame_exec_strategy=strategy, apply_to_code=False)
 
 
+def new_loader_iterator(loader: Any) -> Any:
+    """Return a new iterator of PyTorch's own, as a DataLoader's `__iter__` creates it."""
+    return type(loader)._get_iterator(loader)
+
+
+def replace_loader_iterator(loader: Any, create: Callable[[], Any]) -> None:
+    """Let one DataLoader's `__iter__` call `create` whenever it needs a new iterator."""
+    vars(loader)["_get_iterator"] = create
+
+
 # The check
 
 ATTRIBUTES = {
@@ -455,6 +465,8 @@ ATTRIBUTES = {
     ),
     "torch.nn.parallel:DistributedDataParallel": "_get_ddp_logging_data _register_builtin_comm_hook",
     "torch.optim.lr_scheduler:LRScheduler": "_is_initial",
+    "torch.utils.data:DataLoader": "_get_iterator",
+    "torch.utils.data.dataloader:_BaseDataLoaderIter": "_reset",
 }
 """The attributes that the functions above use, by a module, class or object that has them."""
 
@@ -476,13 +488,3 @@ def missing_names() -> list[str]:
 def check_torch() -> None:
     """Print one notice if PyTorch lacks a private name, or if its version is untested."""
     TORCH.check(also_missing=missing_names())
-
-
-def new_loader_iterator(loader: Any) -> Any:
-    """Return a new iterator of PyTorch's own, as a DataLoader's `__iter__` creates it."""
-    return type(loader)._get_iterator(loader)
-
-
-def replace_loader_iterator(loader: Any, create: Callable[[], Any]) -> None:
-    """Let one DataLoader's `__iter__` call `create` whenever it needs a new iterator."""
-    vars(loader)["_get_iterator"] = create
