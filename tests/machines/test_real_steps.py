@@ -15,7 +15,6 @@ from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.step_watch import StepTimes
 from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Way
-from paceline.model.passes.trials import is_auditing
 from tests.machines import new_kind
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import MB, SUM_SHARES, accumulated, profile
@@ -166,7 +165,7 @@ class Counting(nn.Linear):
     """Notes the rows of its passes outside the model, so that trials cannot undo that."""
 
     def forward(self, x):
-        seen_rows.put((is_auditing(), len(x)))
+        seen_rows.put(len(x))
         return super().forward(x)
 
 
@@ -179,7 +178,7 @@ def take_rows():
 
 @pytest.mark.usefixtures("passes_of_a_second")
 @pytest.mark.parametrize("evaluates_in_steps", [False, True])
-def test_audits_take_few_rows_and_a_short_evaluation_needs_no_trial(evaluates_in_steps):
+def test_a_short_evaluation_needs_no_trial(evaluates_in_steps):
     def script(machine):
         @torch.no_grad()
         def evaluate(x):
@@ -193,14 +192,13 @@ def test_audits_take_few_rows_and_a_short_evaluation_needs_no_trial(evaluates_in
                 evaluate(x)
             model(x).square().mean().backward()
             machine.step()
-        audited = {rows for is_audit, rows in take_rows() if is_audit}
+        take_rows()
         results = []
         calls = []
         for x in torch.randn(WHOLE_EVALUATIONS + 2, 16, 4).double():
             results.append(evaluate(x))
-            calls.append([rows for _, rows in take_rows()])
+            calls.append(take_rows())
         if machine.mesh is not None:
-            assert audited == ({2, 4} if machine.mesh.is_leader else {2})
             assert calls[-1][-1] == 8
             assert (calls[:WHOLE_EVALUATIONS] == [[16]] * WHOLE_EVALUATIONS) != evaluates_in_steps
         return results

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 from typing import Any
 
 import torch
@@ -15,16 +16,14 @@ from paceline.machines.divided.division import Division
 from paceline.machines.divided.site import Site
 from paceline.model import trees
 from paceline.model.passes.micro_batches import Workload, sizes_of, take_rows
-from paceline.split.audit.gradients import ROWS_SHARE, Mismatch, Recorder, Rehearsal
+from paceline.split.audit.gradients import Mismatch, Recorder, Rehearsal
 from paceline.split.sharing import huggingface
 from paceline.split.sharing.delays import nodes_of
 from paceline.split.sharing.shared_model import SharedModel
 
 
 class BodyRehearsal(Rehearsal):
-    """Takes about a quarter of the rows, because the other machines wait for the plain pass.
-
-    It takes no more than the largest real part has, so that the plain pass needs no more memory than that.
+    """Takes only as many rows as the largest real part has, so that the plain pass needs no more memory than that.
 
     Args:
         site: The real call, whose `work.parts` are known.
@@ -42,11 +41,8 @@ class BodyRehearsal(Rehearsal):
         self._auditor = sizes.index(max(sizes))
         self._micro_batches = 2 if len(sizes) == 1 else 1  # A single machine divides only into micro-batches.
         fewest = division.min_rows * self._micro_batches
-        share = min(ROWS_SHARE, largest / sum(sizes))
-        counts = [min(size, max(fewest, int(share * size))) for size in sizes]
-        if min(sizes) < max(sizes) and sum(counts) < largest:  # Equal parts would hide a wrongly weighted mean.
-            counts[self._auditor] += 1
-        self._parts = passes.divide_rows(sum(counts), counts)
+        ends = itertools.accumulate(min(size, max(fewest, size * largest // sum(sizes))) for size in sizes)
+        self._parts = [slice(*pair) for pair in itertools.pairwise([0, *ends])]
         values = take_rows(rows.for_trial(site.work.batch), division.batched, slice(0, self._parts[-1].stop))
         needs = (each.requires_grad for each in trees.tensors(site.work.batch))
         self._batch = trees.map_tensors(lambda each: each.detach().requires_grad_(next(needs)), values)

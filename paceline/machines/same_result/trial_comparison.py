@@ -28,7 +28,7 @@ from paceline.model.passes import kernels, micro_batches
 from paceline.model.passes.micro_batches import Workload
 from paceline.model.random_states import seed_python
 from paceline.model.tensor_hashes import digest_of
-from paceline.split.audit.gradients import ROWS_SHARE, Recorder, beyond_rounding, tolerance_for, without_trace
+from paceline.split.audit.gradients import Recorder, beyond_rounding, tolerance_for, without_trace
 from paceline.split.audit.operators import Operators
 from paceline.split.audit.sketches import Sketch, relative_distances
 from paceline.split.sharing import huggingface, randomness
@@ -46,6 +46,8 @@ MIN_RUN_S = 200.0
 """A younger run may already spend the share of this time."""
 
 MIN_ROWS = 2
+ROWS_SHARE = 0.25
+"""A trial takes this share of a batch's rows."""
 
 
 class _Outcome(Struct):

@@ -41,9 +41,6 @@ from paceline.utils.torch_private import backward_hooks, disable_current_modes, 
 
 logger = logging.getLogger(__name__)
 
-ROWS_SHARE = 0.25
-"""A pass that checks the gradients takes this share of a batch's rows."""
-
 LARGE = 2.0**10
 """The size of the outputs' gradients, relative to those of a mean loss. It is below float16's usual loss scale."""
 
