@@ -15,7 +15,7 @@ from paceline.model.tensor_bytes import flat
 from paceline.sums.compression import Compression
 from paceline.sums.peers import Bucket, Peers, Tensors
 from paceline.sums.residuals import Key, Residual
-from paceline.sums.schedule import MIN_BUCKET_BYTES, BucketSchedule, sending_order, slice_count
+from paceline.sums.schedule import BucketSchedule, min_part_bytes, sending_order, slice_count
 from paceline.utils.torch_private import foreach_add, foreach_add_, foreach_copy_, foreach_mul_
 
 WHOLE = 0
@@ -138,7 +138,7 @@ class PeerSum:
         own = self._own_parts
         complete = (own.keys() - self._sent_sums.keys()).intersection(*held.values())
         ready = [index for index in complete if all(_fit(own[index], each[index]) for each in held.values())]
-        if sum(own[index].nbytes for index in ready) * self._sent_share >= MIN_BUCKET_BYTES:
+        if sum(own[index].nbytes for index in ready) >= min_part_bytes(self._peers.size, self._sent_share):
             terms = {**held, self._peers.rank: own}
             self._send_sums(_add([{index: terms[rank][index] for index in ready} for rank in sorted(terms)]))
 

@@ -6,7 +6,10 @@ from collections.abc import Collection, Iterable, Mapping
 from torch import Tensor
 
 MIN_BUCKET_BYTES = 64 << 10
-"""Each peer gets at least so much of a bucket."""
+"""Each peer is sent at least so much of a bucket."""
+
+BYTES_PER_SLICE = 48 << 10
+"""Every peer gets its own message of a bucket, so more ranks need fewer buckets to spend no more time on messages."""
 
 MAX_BUCKET_BYTES = 2**25
 """A bucket ends at this size at the latest, which limits the memory for joining its tensors."""
@@ -65,6 +68,11 @@ def sending_order(rank: int, size: int) -> list[int]:
     return [(rank + offset) % size for offset in range(1, size)]
 
 
+def min_part_bytes(size: int, sent_share: float) -> float:
+    """Return the fewest bytes of gradients that are worth a message among `size` ranks, before any compression."""
+    return max(MIN_BUCKET_BYTES / sent_share, BYTES_PER_SLICE * slice_count(size))
+
+
 class BucketSchedule:
     """Decides where the buckets of `size` ranks end, while the gradients of `tensors` arise in any order.
 
@@ -74,7 +82,7 @@ class BucketSchedule:
     def __init__(self, tensors: Iterable[Tensor], size: int, sent_share: float = 1.0) -> None:
         total_bytes = sum([each.numel() * each.itemsize for each in tensors])
         self._ends = [share * total_bytes for share in BUCKET_ENDS]
-        self._min_bytes = MIN_BUCKET_BYTES * slice_count(size) / sent_share
+        self._min_bytes = min_part_bytes(size, sent_share) * slice_count(size)
         self._seen_bytes = 0
         self._end = self._next_end()
 
