@@ -63,7 +63,7 @@ def test_sending_gradients_is_no_part_of_one_machines_step():
 
 
 def test_one_machines_step_rests_on_undisturbed_passes_or_is_left_out():
-    slowed = StepTimes(9.0, 6.0, 0.5, 8, 0, overhead_s=2.0, size=8)
+    slowed = StepTimes(9.0, 7.5, 0.5, 8, 0, overhead_s=0.5, size=8)
     observed = [slowed._replace(undisturbed_s=4.0, undisturbed_size=4)] * 2
     assert speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, observed) == 8.5
     assert speed.fastest_alone_s(accumulated(1, [3, 3]), TURNS, [slowed] * 2) == 0
@@ -75,7 +75,7 @@ def test_one_machines_step_rests_on_undisturbed_passes_or_is_left_out():
     assert speed.fastest_alone_s(timed(profile(0.6, [1, 1]), [1, 1], [1, 1]), DIVIDED, longer_rows) == 0
 
 
-@pytest.mark.parametrize("cause", ["delayed_s", "sharing_s"])
+@pytest.mark.parametrize("cause", ["delayed_s", "sharing_s", "overhead_s"])
 def test_passes_that_other_work_has_slowed_give_no_speedup(cause):
     def alone_s(disturbed_s):
         own = StepTimes(2.0, 1.0, 1.0, 8, 0, size=8, undisturbed_s=1.0, undisturbed_size=4, **{cause: disturbed_s})

@@ -30,6 +30,8 @@ def fastest_alone_s(profile: Profile, way: Way, observed: Sequence[StepTimes]) -
     times = observed[rank]
     # Other threads receive gradients during a pass in turn, which takes about as long as sending them.
     disturbed_s = times.delayed_s + (times.sharing_s if times.all_passes_s else 0.0)
+    # Much bookkeeping between the passes shows that Python sets their pace, and paceline's hooks then slow them too.
+    disturbed_s = max(disturbed_s, times.overhead_s)
     return step_s if disturbed_s <= MAX_DISTURBANCE * (times.step_s - times.waited_s) else 0.0
 
 
