@@ -110,6 +110,14 @@ def gpu_pace(results: Results) -> Lines:
         yield scenario, duration(step_s), _estimate(scenario, step_s), _ratio(plain, 2), _ratio(ddp, 2)
 
 
+def other_loops(results: Results) -> Lines:
+    yield "One step of", "paceline against one process", "paceline against DDP", "Outside the steps: paceline, DDP"
+    for scenario in _scenarios(results, "paced_loops"):
+        rows = [results.row("paced_loops", f"{scenario}, a step: {side} / paceline") for side in (PLAIN, "DDP")]
+        outside_s = results.row("paced_loops", f"{scenario}, outside the steps: paceline / DDP")["medians"]
+        yield scenario, *(_ratio(row, 2) for row in rows), ", ".join(map(duration, outside_s.values()))
+
+
 def compressed_speed(results: Results) -> Lines:
     sides = PLAIN, *HOOK_SIDES
     yield "One step of", "One process takes", "Estimate", *(f"paceline against {side}" for side in sides)
@@ -233,6 +241,7 @@ TABLES = {
     for lines in (
         your_gain,
         gpu_pace,
+        other_loops,
         compressed_speed,
         compressed_quality,
         torchrun_programs,
