@@ -26,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from paceline.client import background_messages
 from paceline.client.emulated_network import EmulatedNetwork
 from paceline.client.reconnection import ATTEMPT_S, REFUSED_S, UNREACHABLE, redial
 from paceline.client.routes import DIRECT_S
@@ -78,6 +79,7 @@ class MachineLinks:
         is_offline: Whether the link to server 0 has dropped before the run's end, and has not returned.
         refused_s: For how long to keep dialling server 0 while its port is closed. A run with checkpoints has no such
             limit, because its server may be started again.
+        background: Sends the messages that those of `post` may overtake. They also arrive at `on_message`.
         roster: The machines of this group, or None until all have arrived.
         streams: The stream of each peer. They exist once the roster has arrived.
     """
@@ -95,6 +97,7 @@ class MachineLinks:
         saves_checkpoints = any(job.saves)
         self.refused_s = math.inf if saves_checkpoints else REFUSED_S
         self.loop = transport.EventLoop(spins=False)  # Polling would take the core and the GIL from the script.
+        self.background = background_messages.BackgroundMessages(self.loop, self.post, self._deliver)
         self.roster: m.Roster | None = None
         self.streams: dict[int, MachineStream] = {}
 
@@ -300,9 +303,13 @@ class MachineLinks:
         message = self.streams[segment.source].receive(segment, payload)
         if message is not None:
             topic, content = message
-            self.on_message(segment.source, topic, content)
+            handle = self.background.on_message if topic in background_messages.TOPICS else self.on_message
+            handle(segment.source, topic, content)
         # The segment may have made room in the window, or may need an acknowledgement.
         self._flush(segment.source)
+
+    def _deliver(self, peer: int, topic: str, payload: bytes) -> None:
+        self.on_message(peer, topic, payload)
 
     # Silent and closed links ------------------------------------------------------------------------------------------
 
