@@ -22,6 +22,7 @@ BENCHMARKS = {
     "paced_ddp": "paced.comparison",
     "paced_ssh": "paced.comparison",
     "compressed_loss": "compressed_loss.comparison",
+    "late_loss": "late_loss.comparison",
     "whole_lora": "pooled.whole_jobs",
     "whole_full": "pooled.whole_jobs",
     "whole_tiny": "pooled.whole_jobs",

@@ -346,10 +346,17 @@ class Job:
         return self.codec not in ("none", "auto")
 
     @property
+    def tunes_workers(self) -> bool:
+        """Whether the coordinator chooses for `preset = "auto"`. Machines and the ranks of `ddp` do so themselves."""
+        return self.autotune and not (self.is_pooled or self.ddp)
+
+    @property
     def sum_codec(self) -> str:
         """The codec of the gradient sum among the machines of a run's only worker. It may be "none" or "auto"."""
         may_hold_whole_model = self.parallel.automatic or self.parallel.shares or self.parallel.turns
-        return self.codec if self.is_pooled and may_hold_whole_model else "none"
+        if not (self.is_pooled and may_hold_whole_model):
+            return "none"
+        return "auto" if self.autotune else self.codec
 
     @property
     def is_open(self) -> bool:

@@ -202,7 +202,7 @@ def compare(name: str, scenario: Scenario, runs: dict[str, list[Measurement]]) -
     yield from printed_rows("step", "s", [printed_step_s(run.output) for run in ours], steps_s)
     yield from printed_rows("speed-up", "×", [printed_speedup(run.output) for run in ours], speedups)
 
-    if scenario.compressed:
+    if scenario.compressed or scenario.has_preset:
         return  # A compressed sum changes the results.
     expected = runs["plain"][0]
     errors = []

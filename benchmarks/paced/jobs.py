@@ -102,18 +102,21 @@ ALL_WEIGHTS = Job(30, 576, 135_000_000, 420, "float32", 8, 512, 2, 3.0, 0.67)
 
 
 class Link(NamedTuple):
-    """The bandwidth and the one-way latency between any two machines."""
+    """The bandwidth and the one-way latency between any two machines. The first one's upload may be slower."""
 
     bits_per_s: float
     latency_s: float
+    upload_bits_per_s: float = 0.0
 
     def __str__(self) -> str:
-        return f"{self.bits_per_s / 1e6:g} Mbit/s and {self.latency_s * 1e3:g} ms each way"
+        upload = f" down, {self.upload_bits_per_s / 1e6:g} up," if self.upload_bits_per_s else ""
+        return f"{self.bits_per_s / 1e6:g} Mbit/s{upload} and {self.latency_s * 1e3:g} ms each way"
 
 
 LAN = Link(1e9, 0.0005)
 INTERNET = Link(100e6, 0.02)
 SLOW_INTERNET = Link(20e6, 0.02)
+HOME = Link(100e6, 0.02, upload_bits_per_s=10e6)
 
 
 class Scenario(NamedTuple):
@@ -134,6 +137,7 @@ class Scenario(NamedTuple):
         second_speed: The speed of the second machine's GPU, as a multiple of the first one's.
         baseline_steps: A shorter length for one process and DDP, which have no choice to settle on.
         compressed: Whether paceline runs with `--codec auto`.
+        has_preset: Whether it runs with `--preset auto`.
         baselines: The keys of `runs.SIDES` that paceline is compared with.
     """
 
@@ -150,6 +154,7 @@ class Scenario(NamedTuple):
     second_speed: float = 1.0
     baseline_steps: int | None = None
     compressed: bool = False
+    has_preset: bool = False
     baselines: tuple[str, ...] = ("plain", "ddp")
     powersgd_bucket_mb: int = 25
 
@@ -217,4 +222,16 @@ LOOP_SCENARIOS = {
     # The steps of this job are so short that a second machine cannot speed them up.
     **{f"no_gain_{loop}": Scenario(PEFT, steps=60, bucket_mb=1, plain_target=0.97, loop=loop) for loop in LOOPS},
 }
-SCENARIOS = EXACT_SCENARIOS | COMPRESSED_SCENARIOS | LOOP_SCENARIOS
+_any_link = functools.partial(
+    Scenario, steps=24, bucket_mb=25, link=SLOW_INTERNET, baseline_steps=4, has_preset=True, baselines=("plain",)
+)
+PRESET_SCENARIOS = {
+    "torchtune_20mbit_auto": _any_link(TORCHTUNE, plain_target=1.7),
+    "litgpt_20mbit_auto": _any_link(LITGPT, plain_target=1.8),
+    "unsloth_20mbit_auto": _any_link(UNSLOTH, steps=12, baseline_steps=3, plain_target=1.8),
+    "litgpt_home_auto": _any_link(LITGPT, link=HOME, plain_target=1.75),
+    "all_weights_100mbit_auto": _any_link(ALL_WEIGHTS, steps=16, link=INTERNET, plain_target=1.5),
+    "litgpt_four_hosts_auto": _any_link(LITGPT, steps=32, hosts=4, plain_target=3.2),
+    "litgpt_1gbit_auto": _any_link(LITGPT, steps=14, link=LAN, exact_target=1, baselines=("plain", "exact")),
+}
+SCENARIOS = EXACT_SCENARIOS | COMPRESSED_SCENARIOS | LOOP_SCENARIOS | PRESET_SCENARIOS

@@ -138,7 +138,9 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
         parent.mkdir(parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix=f"{name}-{side}-", dir=parent)).resolve()
         delays_s = [scenario.link.latency_s] * scenario.hosts
-        hosts = stack.enter_context(namespaces.star(scenario.hosts, scenario.link.bits_per_s, delays_s, LONG_BURST_S))
+        link = scenario.link
+        network = namespaces.star(scenario.hosts, link.bits_per_s, delays_s, LONG_BURST_S, link.upload_bits_per_s)
+        hosts = stack.enter_context(network)
         stack.enter_context(contextlib.redirect_stderr(io.StringIO()))  # A terminal repeats its output as it closes.
 
         def variables_of(machine: int) -> dict[str, str]:
@@ -162,6 +164,8 @@ def measure(name: str, scenario: Scenario, side: str, flags: str = "", keep: Pat
             server = stack.enter_context(ssh_server.SshServer(hosts[1], namespaces.address(1), variables_of(1)))
         if scenario.compressed and side != EXACT and "--codec" not in flags:
             flags += " --codec auto"
+        if scenario.has_preset and side != EXACT:
+            flags += " --preset auto"
         flags = f"--threads 1 --name paced {flags}"
 
         cpu = CpuSampler(hosts[:1] if side == "plain" else hosts)

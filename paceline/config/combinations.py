@@ -51,6 +51,7 @@ FEATURES = {
     "split models": Feature("parallel = {j.parallel}", lambda j: j.parallel.ranks > 1),
     "machines": Feature("machines = {j.machines}", lambda j: j.machines > 1),
     "one worker of machines": Feature("machines = {j.machines}", lambda j: j.is_pooled),
+    "several workers of machines": Feature("machines = {j.machines}", lambda j: j.machines > 1 and not j.is_pooled),
     "a given pipeline of machines": Feature(
         "parallel = {j.parallel}",
         lambda j: j.is_pooled and not (j.parallel.automatic or j.parallel.shares or j.parallel.turns),
@@ -176,7 +177,11 @@ EXCLUSIONS: dict[str, dict[str, tuple[str, str]]] = {
     "prediction": {"independent updates": (_NOT_MODELLED, f"{_USE_SERVERS}, or measure a short run")},
     # Settings
     "auto": {
-        "machines": ("they measure and choose by themselves", "remove the preset"),
+        "several workers of machines": ("it hides either link, but not both", "leave out workers or machines"),
+        "a given pipeline of machines": (
+            "a pipeline sums no gradients",
+            "leave out pipeline, cuts and micro_batches, and let the machines choose",
+        ),
         "policies other than bsp": _chosen_by_auto("when"),
         "policies other than plain bsp and asp": _chosen_by_auto("when"),
         "backends other than servers": _chosen_by_auto("via"),

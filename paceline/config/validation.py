@@ -21,8 +21,9 @@ MAX_SERVERS = 65_535
 MAX_NAME_BYTES = 255
 
 DDP_SETTINGS = (
-    "ddp", "command", "workers", "max_restarts", "codec", "listen", "advertise", "tls", "network", "offer_project",
-    "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python", "remote_folder", "env",
+    "ddp", "command", "workers", "max_restarts", "codec", "autotune", "listen", "advertise", "tls", "network",
+    "offer_project", "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python",
+    "remote_folder", "env",
 )  # fmt: skip
 """The settings that apply with `ddp`. The program itself decides what the others would."""
 MAX_DDP_RANKS = 64
@@ -55,7 +56,7 @@ def _check_ddp(job: Any) -> None:
     for each in dataclasses.fields(job):
         is_changed = getattr(job, each.name) != getattr(defaults, each.name)
         if is_changed and each.name not in (*DDP_SETTINGS, "most_workers"):
-            others = ", ".join(DDP_SETTINGS[2:])
+            others = ", ".join(DDP_SETTINGS[2:]).replace("autotune", 'preset = "auto"')
             fix = f"leave it out, because the program trains and saves by itself. These apply: {others}"
             raise JobError(f"{each.name} has no meaning with ddp", fix)
 

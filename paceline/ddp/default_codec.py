@@ -1,4 +1,4 @@
-"""Apply the job's `codec` to each DDP model of the program."""
+"""Apply the job's `codec`, or its `preset = "auto"`, to each DDP model of the program."""
 
 import atexit
 import functools
@@ -9,12 +9,13 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from paceline.ddp.backend.gradient_hook import compress_gradients
+from paceline.ddp.backend.gradient_hook import GradientHook, add_hook
+from paceline.job import Job
 from paceline.utils.log import notice
 from paceline.utils.torch_private import communication_hook_name
 
 
-def compress_ddp_models(codec: str, is_quiet: bool) -> None:
+def compress_ddp_models(job: Job, is_quiet: bool) -> None:
     """Give each DDP model the compressing hook before its first training pass, unless it has a hook of its own by then.
 
     This wraps two methods of the class. A forward pre-hook would be pickled with its model, and would miss a copy of
@@ -23,31 +24,37 @@ def compress_ddp_models(codec: str, is_quiet: bool) -> None:
     Args:
         is_quiet: Whether another rank of this node shows the notices.
     """
-    decided = weakref.WeakSet[DistributedDataParallel]()
+    codec = "auto" if job.autotune else job.codec
+    setting = "preset = auto" if job.autotune else f"codec = {codec}"
+    hooks = weakref.WeakKeyDictionary[DistributedDataParallel, GradientHook | None]()
     has_seen_model = False
     plain_forward = DistributedDataParallel.forward
     plain_join_hook = DistributedDataParallel.join_hook
 
-    @torch.compiler.disable
-    def add_hook(model: DistributedDataParallel, will_train: bool) -> None:
+    def prepare(model: DistributedDataParallel, will_train: bool) -> None:
         nonlocal has_seen_model
         has_seen_model = True
-        if not will_train or model in decided:
-            return
-        decided.add(model)
-        if own := communication_hook_name(model):
-            say(f"codec = {codec} has no effect on a model with its own communication hook, {own}")
-        else:
-            compress_gradients(model, codec)
+        if will_train and model not in hooks:
+            hooks[model] = None
+            if own := communication_hook_name(model):
+                say(f"{setting} has no effect on a model with its own communication hook, {own}")
+            else:
+                hooks[model] = add_hook(model, codec, may_be_late=job.autotune)
+
+    @torch.compiler.disable
+    def before_forward(model: DistributedDataParallel) -> None:
+        prepare(model, will_train=torch.is_grad_enabled())
+        if (hook := hooks.get(model)) is not None and hook.late is not None:
+            hook.late.before_forward(model.training)
 
     @functools.wraps(plain_forward)
     def forward(model: DistributedDataParallel, /, *inputs: Any, **keywords: Any) -> Any:
-        add_hook(model, will_train=torch.is_grad_enabled())
+        before_forward(model)
         return plain_forward(model, *inputs, **keywords)
 
     @functools.wraps(plain_join_hook)
     def join_hook(model: DistributedDataParallel, /, **keywords: Any) -> Any:
-        add_hook(model, will_train=True)
+        prepare(model, will_train=True)
         return plain_join_hook(model, **keywords)
 
     def say(line: str) -> None:
@@ -56,7 +63,7 @@ def compress_ddp_models(codec: str, is_quiet: bool) -> None:
 
     def at_exit() -> None:
         if not (has_seen_model or hasattr(sys, "last_value")):
-            say(f"codec = {codec} has had no effect, because it compresses only DistributedDataParallel's gradients")
+            say(f"{setting} has had no effect, because it compresses only DistributedDataParallel's gradients")
 
     DistributedDataParallel.forward = forward  # type: ignore[method-assign, assignment]
     DistributedDataParallel.join_hook = join_hook  # type: ignore[method-assign, assignment]

@@ -58,8 +58,8 @@ def prepare_rank() -> None:
     def connect(timeout: timedelta) -> RankConnection:
         if os.getpid() not in connections:  # A forked child has neither its parent's sockets nor its threads.
             connections[os.getpid()] = RankConnection(job, channel, timeout.total_seconds())
-            if job.codec != "none":
-                compress_ddp_models(job.codec, is_quiet=bool(place.device.index))
+            if job.codec != "none" or job.autotune:
+                compress_ddp_models(job, is_quiet=bool(place.device.index))
         return connections[os.getpid()]
 
     def at_exit() -> None:
@@ -121,6 +121,7 @@ class RankConnection:
         )
         sock = transport.connect_to_server(run.address, run.token, ATTEMPT_S)
         self._links = links = MachineLinks(job, sock, run.address, run.token, hello, str(channel.folder.parent))
+        self.background = links.background
         self.runner = Runner(place.rank, self)
         self.store = LinkStore(functools.partial(links.post, m.SERVER, m.STORE), self._now_s)
         links.on_message = self._on_message
@@ -232,6 +233,7 @@ class RankConnection:
     def leave(self, flushes: bool = True) -> None:
         """Deliver the queued messages, and disconnect."""
         if flushes:
+            self.background.hurry()
             for peer in self._peers:
                 self.post(peer, LEAVING, b"")
             self.flush()

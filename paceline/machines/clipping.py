@@ -131,14 +131,17 @@ class MachinesClipper(ImmediateClipper):
         listed_here = set(self._listed_shards(parameters))  # Those that the script has passed on this machine.
         by_shard = local_gradients(split.shards)
         gradients = list(by_shard.values())
-        own_norm = None
         covers_all_gradients = listed_here.issuperset(by_shard)
-        if covers_all_gradients:
-            own_norm = combine_norms([norms_of(gradients, norm_type)], norm_type)
-
-        # A call covers what any machine has passed. If the last one has passed all gradients, no other list matters.
-        own = _ReplicaNorm(value=own_norm, is_double=has_doubles(listed_here))
-        shared: _ReplicaNorm = mesh.broadcast(own, source=mesh.size - 1, name="clipping", kind=_ReplicaNorm)
+        is_late = split.late.lateness is not None
+        own_norm = split.late.known_norm(gradients) if is_late and covers_all_gradients and norm_type == 2 else None
+        if own_norm is not None:
+            mesh.check_in("clipping by the norm of the sum")
+            shared = _ReplicaNorm(value=own_norm, is_double=has_doubles(listed_here))
+        else:
+            if covers_all_gradients:
+                own_norm = combine_norms([norms_of(gradients, norm_type)], norm_type)
+            # A call covers what any machine has passed. If the last one has passed all, no other list matters.
+            shared = self._agree_on(_ReplicaNorm(value=own_norm, is_double=has_doubles(listed_here)))
         if shared.value is None:
             return None
         norm = norm_tensor(shared.value, shared.is_double)
@@ -152,3 +155,14 @@ class MachinesClipper(ImmediateClipper):
         if were_finite and has_safe_factor:
             split.finite_gradients.remember(gradients)
         return norm
+
+    def _agree_on(self, own: _ReplicaNorm) -> _ReplicaNorm:
+        """Return the norm for all machines. Under a late sum, each has its own gradient, and all their norms count."""
+        mesh = self._split.mesh
+        late = self._split.late
+        if late.lateness is None:
+            last: _ReplicaNorm = mesh.broadcast(own, source=mesh.size - 1, name="clipping", kind=_ReplicaNorm)
+            return last
+        by_rank: list[_ReplicaNorm] = mesh.all_gather("clipping", own, _ReplicaNorm)
+        norms = [each.value for each in by_rank if each.value is not None]
+        return _ReplicaNorm(late.mean_norm(norms) if len(norms) == mesh.size else None, by_rank[-1].is_double)

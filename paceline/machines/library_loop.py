@@ -76,8 +76,10 @@ class OneProcessLoop(MachinesLoop):
 
     def end_training(self, is_certain: bool) -> None:
         if self._stepper.count:
-            audits = self._stepper.split.mesh.closing_audits
-            if is_certain and audits.are_pending:  # A program may end its training under a main-process guard.
+            model = self._stepper.split
+            audits = model.mesh.closing_audits
+            is_pending = audits.are_pending or model.late.is_behind
+            if is_certain and is_pending:  # A program may end its training under a main-process guard.
                 self._meetings.run("the end of training", functools.partial(audits.run, is_last_chance=True))
             self._meetings.phase = Phase.OVER if is_certain else Phase.PAUSED
 

@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 
 from paceline.job import Job
 from paceline.machines.choice.adaptive_model import AdaptiveModel
+from paceline.machines.choice.late_steps import LateSteps
 from paceline.machines.choice.sum_compression import SumCompression
 from paceline.machines.solo.takeover import Takeover
 from paceline.split.link_mesh import LinkMesh
@@ -23,12 +24,14 @@ class MachinesModel(SplitModel):
     Attributes:
         adaptive: Holds the machines' way, unless the job sets a pipeline.
         compression: Compresses the gradient sum, unless the job sets a pipeline.
+        late: Lets each machine step its own weights, once the sums are late.
         takeover: Lets the first machine finish without the others.
     """
 
     mesh: LinkMesh
     shared: SharedModel
     memory: MemoryPlan
+    late: LateSteps
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], mesh: LinkMesh, job: Job) -> None:
         self.adaptive: AdaptiveModel | None = None
@@ -59,6 +62,7 @@ class MachinesModel(SplitModel):
             shared = self._share_in_any_way(blocks, job)
         else:
             shared = super()._share(blocks, job)
+            self.late = LateSteps(shared, self.optimizers)
         shared.has_room = self.memory.has_room
         shared.gradients.may_wait = job.backend.acts_as_one_process and job.precision != "fp16"
         return shared
@@ -68,11 +72,14 @@ class MachinesModel(SplitModel):
         uses_int8 = job.codec == "int8"
         shared = SharedModel(self.model, blocks, self.mesh, self.mesh.parallel, uses_int8, starts_whole=True)
         shared.moves.on_moved = self._update_regions
-        self.compression = SumCompression(shared, job.sum_codec, gives_hint=not job.chooses_split)
-        self.adaptive = AdaptiveModel(shared, self.optimizers, job, self.memory)
+        self.late = LateSteps(shared, self.optimizers)
+        self.compression = SumCompression(shared, self.late, job)
+        self.adaptive = AdaptiveModel(shared, self.optimizers, job, self.memory, self.late)
         self.on_rearranged = self.adaptive.arrangement.on_rearranged
         if self.adaptive.chooser is not None:
             self.compression.on_change = self.adaptive.chooser.on_codec_change
+            self.compression.on_late = self.adaptive.chooser.on_late_sums
+            self.compression.rule_out = self.adaptive.chooser.rule_out
             self.adaptive.chooser.on_adopted = self.compression.start_as_predicted
         return shared
 

@@ -111,7 +111,8 @@ class MachinesStepper(SplitStepper):
             else:
                 inspection = self._sum(optimizer_index)
                 reports = self._check(optimizer_index, skipped, inspection)
-            self._update(optimizer_index, reports)
+            with self.split.late.updating(self._ends_iteration(optimizer_index), self._is_last_step(optimizer_index)):
+                self._update(optimizer_index, reports)
             self._settle_rounding(optimizer_index, reports)
             self._review_stages(reports)
             self._review_way(reports)
@@ -127,8 +128,10 @@ class MachinesStepper(SplitStepper):
         """Share the machines' reports, and act on all of them if they disagree. A check of each step belongs here."""
         model = self.split
         is_timed = self._ends_iteration(optimizer_index)
+        with model.late.agreed_weights() if self._replicated.is_due(self.count) else contextlib.nullcontext():
+            report = self._report(skipped)
         own = MachineReport(
-            **msgspec.structs.asdict(self._report(skipped)),
+            **msgspec.structs.asdict(report),
             inspection=inspection,
             loss=model.shared.loss_record.take(),
             times=model.adaptive.take_times() if model.adaptive is not None and is_timed else None,
@@ -160,7 +163,7 @@ class MachinesStepper(SplitStepper):
             compression.on_applied(parameters)
         sum_times = [each.sum_times for each in reports if each.sum_times is not None]
         if sum_times:
-            compression.after_step(sum_times)
+            compression.after_step(sum_times, self._exchange_of_phase.keeps_weights)
 
     def _review_way(self, reports: Sequence[MachineReport]) -> None:
         """Give the step's times to the machines' chooser, which may change their way and move parameters."""
@@ -194,6 +197,11 @@ class MachinesStepper(SplitStepper):
     def _ends_iteration(self, optimizer_index: int) -> bool:
         """Return whether this is the last optimizer's step on the last micro-batch. Times are taken only there."""
         return optimizer_index == len(self.windows) - 1 and self.is_last_micro_batch
+
+    def _is_last_step(self, optimizer_index: int) -> bool:
+        """Return whether the script has said that its training ends with this step."""
+        steps = self._context.exchange.steps[optimizer_index] + 1
+        return self._ends_iteration(optimizer_index) and steps == self.expected.total_steps
 
     @property
     def _exchange_of_phase(self) -> MachinesExchange:

@@ -51,18 +51,20 @@ class ClosingAudits:
     Attributes:
         may_run: Returns whether the model is between its passes, and has all its ranks.
         pay_for: Returns a scope that counts the audits' time, or None on all ranks if they have taken too much.
+        catch_up: Brings any updates that are still on their way into the weights. Its argument is `is_last_chance`.
     """
 
     def __init__(self) -> None:
         self.may_run: Callable[[], bool] = lambda: True
         self.pay_for: Callable[[], contextlib.AbstractContextManager[None] | None] = contextlib.nullcontext
+        self.catch_up: Callable[[bool], None] = lambda _: None
         self._audits: dict[Hashable, tuple[CallModes, Callable[[], None]]] = {}
         self._is_postponed = False
         """Whether the time has been refused since the latest pass."""
 
     @property
     def are_pending(self) -> bool:
-        """Whether `run` has anything to do."""
+        """Whether `run` has any audit to make."""
         return bool(self._audits)
 
     def keep(self, kind: Hashable, modes: CallModes, audit: Callable[[], None]) -> None:
@@ -84,7 +86,10 @@ class ClosingAudits:
         Raises:
             CheckFailed: Earlier updates are suspect.
         """
-        if not self._audits or (self._is_postponed and not is_last_chance) or not self.may_run():
+        if not self.may_run():
+            return
+        self.catch_up(is_last_chance)
+        if not self._audits or (self._is_postponed and not is_last_chance):
             return
         timing = contextlib.nullcontext() if is_last_chance else self.pay_for()
         if timing is None:

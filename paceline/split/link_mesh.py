@@ -93,11 +93,23 @@ _ANNOUNCEMENTS = msgspec.msgpack.Decoder(Announcement)
 _RELAYED = msgspec.msgpack.Decoder(_Relayed)
 
 
+class BackgroundLinks(Protocol):
+    """The part of `BackgroundMessages` that the machines use."""
+
+    def post(self, peer: int, topic: str, payload: Bytes) -> None: ...
+    def hurry(self) -> None: ...
+    def take_s_per_byte(self) -> float: ...
+
+
 class PeerLinks(Protocol):
     """Carries messages to the other machines, whose `LinkMesh.deliver` receives each exactly once.
 
     `MachineLinks` implements it. Here, a `peer` is a machine's number, which is not always its current rank.
     """
+
+    @property
+    def background(self) -> BackgroundLinks:
+        """Carries the messages that others may overtake."""
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         """Queue a message, and return at once. The payload must never change."""
@@ -242,6 +254,13 @@ class LinkMesh(RankMesh):
         if waits_for_room:
             self.links.wait_for_room(self._machine(peer))
         self._post(self._machine(peer), topic, payload)
+
+    def post_in_background(self, peer: int, topic: str, payload: Bytes) -> None:
+        """Like `post`, for a large message that should not delay later ones."""
+        machine = self._machine(peer)
+        with self._lock:
+            self._deadlocks.sent[machine] += 1
+        self.links.background.post(machine, topic, payload)
 
     def _post(self, machine: int, topic: str, payload: Bytes) -> None:
         with self._lock:

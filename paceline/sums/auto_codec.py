@@ -8,7 +8,9 @@ from collections.abc import Container, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from paceline.costs import late_sums
 from paceline.costs.codecs import BITS, HINT_SAVING, most_bits
+from paceline.costs.late_sums import Lateness
 from paceline.costs.units import Seconds
 
 EARLY_STEPS = 2
@@ -53,6 +55,7 @@ class AutoCodec:
     Attributes:
         codec: The codec for the next step.
         step_s_by_codec: The latest prediction of a step under each codec.
+        judged: The times behind that prediction, if the latest step has led to it.
         bucket_bytes: If the buckets are large, as DDP's are, their uncompressed sizes in the order of sending.
     """
 
@@ -61,6 +64,7 @@ class AutoCodec:
         self._overlapping = overlapping
         self.codec = "none"
         self.step_s_by_codec: dict[str, float] = {}
+        self.judged: Sequence[SumTimes] = ()
         self.bucket_bytes: Sequence[int] = ()
         self.steps = 0
         self._recent = deque[Sequence[SumTimes]](maxlen=WINDOW_STEPS)
@@ -71,6 +75,7 @@ class AutoCodec:
     def propose(self, by_member: Sequence[SumTimes]) -> str:
         """Record a step, and return the codec that suits the steps so far. `switch` makes it take effect."""
         self.steps += 1
+        self.judged = ()
         if self.steps == 1:
             # The first step may not have sent early, so it shows only that a sum outlasts all of the computing.
             by_member = [each._replace(overlap_s=each.compute_s) for each in by_member]
@@ -79,6 +84,7 @@ class AutoCodec:
             if len(self._recent) < WINDOW_STEPS:
                 return self.codec
             by_member = [SumTimes(*map(median, zip(*own, strict=True))) for own in zip(*self._recent, strict=True)]
+        self.judged = by_member
         sending_s = max(each.sending_s for each in by_member)
         if self.codec == "none":
             self._exact_sending_s = sending_s
@@ -90,6 +96,45 @@ class AutoCodec:
             return best
         cautious = most_bits(self.predict(by_member, slowdown=MARGIN))
         return cautious if BITS[cautious] > BITS[self.codec] else self.codec
+
+    def propose_lateness(self, latest: Sequence[SumTimes], current: Lateness | None) -> Lateness | None:
+        """After `propose`, return the late sum that suits the steps so far, or None if they should stay on time.
+
+        Each step that waits for the link costs much, so the `latest` one alone may call for a later sum. Only a median
+        leads to a milder one.
+        """
+        if current is None:
+            return self._first_lateness(self.judged or (latest if self.steps <= EARLY_STEPS + WINDOW_STEPS else ()))
+        position = late_sums.choices(len(latest)).index
+        if current not in late_sums.choices(len(latest)):  # Machines have left.
+            return self.predict_late(latest, is_late=True)[0]
+        urgent, _ = self.predict_late(latest, is_late=True, slowdown=1 / MARGIN)
+        if position(urgent) > position(current):
+            return self.predict_late(latest, is_late=True)[0]
+        if not self.judged:
+            return current
+        best, _ = self.predict_late(self.judged, is_late=True)
+        cautious, _ = self.predict_late(self.judged, is_late=True, slowdown=MARGIN)
+        return best if position(best) > position(current) else min(cautious, current, key=position)
+
+    def _first_lateness(self, by_member: Sequence[SumTimes]) -> Lateness | None:
+        if not by_member or max(each.sums for each in by_member) > 1:
+            return None
+        best, late_s = self.predict_late(by_member)
+        step_s_by_codec = self.predict(by_member)
+        codec = most_bits(step_s_by_codec)
+        return best if late_sums.is_worth_it(best, late_s, codec, step_s_by_codec[codec]) else None
+
+    def predict_late(
+        self, by_member: Sequence[SumTimes], is_late: bool = False, slowdown: float = 1.0
+    ) -> tuple[Lateness, float]:
+        """Return the mildest late sum and its step. `is_late` says whether the given steps have had such a sum."""
+        phases = 2 if len(by_member) > 2 else 1
+        s_per_byte = slowdown * phases * max(each.link_s_per_byte for each in by_member)
+        coding_s = 0.0 if is_late else self.sent_bytes["none"] * CODING_S_PER_BYTE
+        compute_s = max(each.compute_s - each.sending_s for each in by_member) + coding_s
+        link_s_by_codec = {codec: nbytes * s_per_byte for codec, nbytes in self.sent_bytes.items()}
+        return late_sums.mildest(compute_s, link_s_by_codec, len(by_member))
 
     def switch(self, codec: str) -> None:
         """Use this codec from the next step on, and judge it by new steps."""
@@ -157,11 +202,24 @@ def switch_line(codec: str) -> str:
     return f"codec: the gradient sum now takes {describe(codec)}"
 
 
-def hint_line(codec: str, step_s: float, exact_s: float, flags: str = "--codec auto") -> str:
-    """Tell an exact run what compression would gain. Return "" unless it saves more than `HINT_SAVING` of a step."""
+def late_line(lateness: Lateness) -> str:
+    """Announce that `preset = "auto"` has changed to this late sum."""
+    return f"auto: each machine steps its own optimizer, and they exchange {lateness}, behind the next steps"
+
+
+def on_time_line(reason: str) -> str:
+    """Announce that `preset = "auto"` cannot make the sums late, although they outlast the backward pass."""
+    return f"auto: the sums must stay on time, because {reason}"
+
+
+def hint_line(
+    codec: str, step_s: float, exact_s: float, flags: str = "--preset auto", lateness: Lateness | None = None
+) -> str:
+    """Tell an exact run what these flags would gain. Return "" unless they save more than `HINT_SAVING` of a step."""
     if codec == "none" or step_s >= (1 - HINT_SAVING) * exact_s:
         return ""
-    return (
-        f"the link limits this run: {flags} should make it {exact_s / step_s:.1f} times as fast, with steps of "
-        f"{Seconds(step_s)}. It would send {describe(codec)} for each value, which changes the result slightly"
-    )
+    cost = f"It would send {describe(codec)} for each value, which changes the result slightly"
+    if lateness is not None:
+        cost = f"It would exchange {lateness}, which changes the result, and may need more steps"
+    gain = f"{flags} should make it {exact_s / step_s:.1f} times as fast, with steps of {Seconds(step_s)}"
+    return f"the link limits this run: {gain}. {cost}"

@@ -34,6 +34,7 @@ class CodecChoice:
         timer: The timer, which the caller tells of each sum's buckets.
         is_finished: Whether an exact run has been timed for long enough.
         hint: What such a run would gain from compression, or "" if that is little.
+        latest: The times that the latest `after_sum` has given to the `rule`, if any.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class CodecChoice:
         self.timer = StepTimer(group, device)
         self.is_finished = False
         self.hint = ""
+        self.latest: Sequence[SumTimes] = ()
         self._group = group
         self._hint_flags = hint_flags
         self._announce = announce
@@ -66,6 +68,7 @@ class CodecChoice:
 
     def after_sum(self, nbytes: int, was_early: bool) -> None:
         """Time the sum that has finished, and choose the next one's codec. See `StepTimer.read`."""
+        self.latest = ()
         self._unshared = self.timer.read(nbytes, was_early)
         if not self._hint_flags and self.rule.steps < EARLY_STEPS:
             # A further exact step may cost much more than this round trip.
@@ -82,6 +85,7 @@ class CodecChoice:
         phases = 2 if len(rows) > 2 else 1
         s_per_byte = self._s_per_byte(rows) / phases
         by_member = [SumTimes(row.compute_s, row.overlap_s, s_per_byte) for row in rows]
+        self.latest = by_member
         codec = self.rule.propose(by_member)
         if self._hint_flags:
             self._hint(rows, by_member, phases * s_per_byte * self.rule.sent_bytes["none"])

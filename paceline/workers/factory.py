@@ -20,4 +20,4 @@ def create_exchange(job: Job, client: Client, meter: Meter, stepper: LocalSteppe
     backend = importlib.import_module(f"paceline.workers.{job.exchange.kind}.worker").worker_side(job, client, meter)
     if job.uses_local_steps:
         return LocalSGD(job, client, meter, backend, stepper)
-    return cast(Exchange, AutotunedExchange(job, client, meter, backend, stepper) if job.autotune else backend)
+    return cast(Exchange, AutotunedExchange(job, client, meter, backend, stepper) if job.tunes_workers else backend)

@@ -27,6 +27,7 @@ from paceline.ddp.backend import gradient_hook
 from paceline.ddp.backend.gradient_hook import compress_gradients
 from paceline.ddp.default_codec import compress_ddp_models
 from paceline.errors import PacelineError
+from paceline.job import Job
 from paceline.sums.link_times import LinkProbe, StepTimer, StepTimes
 
 Gradients = dict[str, Tensor]
@@ -247,7 +248,7 @@ def use_default_codec(codec: str) -> dict[str, Any]:
     """Train models that get their hook from a job's `codec`. In the join, only the last rank has batches."""
     methods = {name: getattr(DistributedDataParallel, name) for name in ("forward", "join_hook")}
     with mock.patch.multiple(DistributedDataParallel, **methods):  # This undoes the patches.
-        compress_ddp_models(codec, is_quiet=True)
+        compress_ddp_models(Job(codec=codec), is_quiet=True)
         model = DistributedDataParallel(Weights())
         pickles = [pickle.dumps(model)]
         train(model, 2)

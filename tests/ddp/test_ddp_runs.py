@@ -26,7 +26,7 @@ TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1"
 
 @pytest.fixture
 def folder(tmp_path):
-    for name in "train.py", "faults.py":
+    for name in "train.py", "faults.py", "late.py":
         shutil.copy(PROGRAMS / name, tmp_path)
     return tmp_path
 
@@ -139,6 +139,21 @@ def test_a_program_may_initialize_again_and_make_calls_at_its_exit(folder):
 def test_an_emulated_slow_link_makes_the_automatic_codec_compress(folder):
     flags = "--ddp --codec auto --network '4mbit 5ms'"  # A gradient takes 0.8 s, which is a thousand times its pass.
     assert "the gradient sum now takes" in execute(folder, f"paceline run {flags} -- python train.py out --parts zero")
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_under_the_preset_the_ranks_step_alone_and_see_one_model_that_learns(folder, ranks):
+    def outcome(flags):
+        output = execute(folder, f"paceline run --ddp --workers {ranks} {flags} -- python late.py")
+        first, *others = re.findall(r"seen (\w+) gained (\S+) scale (\S+)", output)
+        assert others == [first] * (ranks - 1)
+        return "each machine steps its own optimizer" in output, float(first[1]), first[2]
+
+    was_late, gained, scale = outcome("--preset auto --network '4mbit 2ms'")
+    _, exact_gained, exact_scale = outcome("")
+    assert was_late
+    assert scale == exact_scale
+    assert gained > 0.7 * exact_gained > 0
 
 
 def test_a_different_script_on_another_machine_gets_a_warning(folder):

@@ -90,7 +90,7 @@ def test_a_changing_loss_scale_and_a_skipped_step_change_no_bit(tmp_path):
 
 def test_auto_is_exact_on_a_fast_link_and_compresses_on_a_slow_one(tmp_path, capfd):
     exact = launch(tmp_path, turns=[1, 1], network="4mbit").weights()
-    assert capfd.readouterr().err.count("--codec auto should make it") == 1
+    assert capfd.readouterr().err.count("--preset auto should make it") == 1
     assert_weights(launch(tmp_path, turns=[1, 1], codec="auto").weights(), exact)
     assert "codec:" not in capfd.readouterr().err
     assert distance(launch(tmp_path, turns=[1, 1], codec="auto", network="4mbit").weights(), exact) > 0

@@ -19,10 +19,13 @@ from paceline.codecs.compatibility import SUM_FIX, check_can_sum
 from paceline.config import values
 from paceline.costs.codecs import AUTO_CODECS
 from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
+from paceline.ddp.backend.late_steps import LateSteps
+from paceline.ddp.backend.link_group import LinkGroup
 from paceline.ddp.backend.step_watcher import StepWatcher
 from paceline.errors import JobError, ModelError
 from paceline.sums.codec_choice import CodecChoice
 from paceline.sums.compression import Compression
+from paceline.utils.log import notice
 from paceline.utils.torch_private import is_in_backward, unlist_communication_hook
 
 logger = logging.getLogger(__name__)
@@ -52,10 +55,14 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
             "pass the result of DistributedDataParallel(model), before torch.compile wraps it",
         )
     codec = _canonical_codec(codec)
-    if codec == "none":
-        return
+    if codec != "none":
+        add_hook(model, codec)
+
+
+def add_hook(model: DistributedDataParallel, codec: str, may_be_late: bool = False) -> GradientHook:
+    """Register a `GradientHook` with these arguments, and return it. Raises ModelError like `compress_gradients`."""
     _check_settings(model)
-    hook = GradientHook(model, codec)
+    hook = GradientHook(model, codec, may_be_late)
     try:
         model.register_comm_hook(hook, GradientHook.on_bucket)
     except RuntimeError as error:
@@ -65,6 +72,7 @@ def compress_gradients(model: DistributedDataParallel, codec: str = "auto") -> N
         ) from error
     # DDP would pickle the hook with its process group, although a copy of the model never calls it.
     unlist_communication_hook(model)
+    return hook
 
 
 def _canonical_codec(codec: str) -> str:
@@ -98,9 +106,13 @@ class GradientHook:
     Args:
         model: The model.
         codec: The canonical name of a codec, or "auto".
+        may_be_late: Whether "auto" may also make the sums late, if the process group is paceline's.
+
+    Attributes:
+        late: Carries that out.
     """
 
-    def __init__(self, model: DistributedDataParallel, codec: str) -> None:
+    def __init__(self, model: DistributedDataParallel, codec: str, may_be_late: bool = False) -> None:
         # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
@@ -116,9 +128,14 @@ class GradientHook:
         self._timing_group = Collectives(self._process_group, model.device, blocks_host=True)
         self._choice: CodecChoice | None = None
         is_alone = self._process_group.size() == 1
+        self.late: LateSteps | None = None
         if codec == "auto" and not is_alone:
-            # A change is logged and not printed, because the terminal belongs to the script.
-            self._choice = CodecChoice(self._timing_group, model.device, self._sent_bytes, logger.info)
+            # Without the preset, a change is logged and not printed, because the terminal belongs to the script.
+            announce = notice if may_be_late else logger.info
+            self._choice = CodecChoice(self._timing_group, model.device, self._sent_bytes, announce)
+            if may_be_late and gradients and isinstance(self._process_group, LinkGroup):
+                self.late = LateSteps(self._process_group, gradients, self._choice.rule, announce)
+                weakref.finalize(model, self.late.close)
         self._compression.use("none" if codec == "auto" or is_alone else codec)
 
     def on_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
@@ -129,6 +146,9 @@ class GradientHook:
             sent = self._send(bucket.buffer(), parameters)
             self._complete([sent])
             return sent.future
+
+        if self.late is not None and self.late.is_late:
+            return self._keep_bucket(self.late, bucket)
 
         if bucket.index() == 0:
             self._in_flight = []  # A backward pass that raised may have left some.
@@ -148,6 +168,25 @@ class GradientHook:
             if self._choice is not None:
                 self._choose_codec(self._choice)
         return sent.future
+
+    @torch.no_grad()
+    def _keep_bucket(self, late: LateSteps, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+        """Return this rank's own gradients, because the ranks average their weights' changes instead."""
+        if bucket.index() == 0:
+            self._in_flight = []
+            late.begin_pass(self._model.training)
+        kept = BucketSum(self._process_group, bucket.buffer())
+        self._in_flight.append(kept)
+        if kept.buffer.is_sparse:
+            kept.send_exact()
+        if bucket.is_last():
+            for each in self._in_flight:
+                each.reduce()
+            late.end_pass(self._in_flight)
+            for each in self._in_flight:
+                each.finish(factor=None)
+            self._in_flight = []
+        return kept.future
 
     def _is_first_static_pass(self, parameters: Sequence[Tensor]) -> bool:
         if not self._model.static_graph or id(parameters[0]) in self._seen:
@@ -201,8 +240,11 @@ class GradientHook:
     def _choose_codec(self, choice: CodecChoice) -> None:
         self._timing_group.finish()
         choice.after_sum(self._sent_bytes[self._compression.name], was_early=True)
-        if choice.rule.codec != self._compression.name:
-            self._compression.use(choice.rule.codec)
+        if self.late is not None and choice.latest:
+            self.late.after_sum_on_time(choice.latest)
+        codec = "none" if self.late is not None and self.late.is_late else choice.rule.codec
+        if codec != self._compression.name:
+            self._compression.use(codec)
 
 
 def _dense_parameters(model: DistributedDataParallel) -> list[Tensor]:

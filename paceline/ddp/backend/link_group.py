@@ -2,7 +2,7 @@
 
 # mypy: disable-error-code="override"
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from paceline.client.background_messages import BackgroundMessages
 from paceline.ddp.backend.calls import Group
 from paceline.ddp.backend.runner import Runner
 from paceline.train.collectives import collectives
@@ -28,6 +29,9 @@ class LinkGroup(CollectiveGroup):
 
     PyTorch's own groups pass most questions on to a C++ backend, which Python cannot provide. This group answers them
     itself, and is its own backend object.
+
+    Attributes:
+        before_barrier: Functions that every member calls before each barrier.
     """
 
     supports_coalescing = False
@@ -37,6 +41,7 @@ class LinkGroup(CollectiveGroup):
 
     def __init__(self, runner: Runner, group: Group, store: dist.Store, timeout: timedelta) -> None:
         super().__init__(group.ranks.index(runner.rank), len(group.ranks))
+        self.before_barrier: list[Callable[[], None]] = []
         self._runner = runner
         self._group = group
         self._store = store
@@ -61,12 +66,23 @@ class LinkGroup(CollectiveGroup):
     # Calls ------------------------------------------------------------------------------------------------------------
 
     def start(self, collective: Collective, result: Sequence[Tensor], options: Options) -> Work:
+        for callback in self.before_barrier if collective.name == "barrier" else ():
+            callback()
         timeout = options.timeout if options.timeout > timedelta() else self._timeout
         return self._noted(self._runner.start(self._group, collective, list(result), timeout.total_seconds()))
 
     def send(self, tensors: Sequence[Tensor], dstRank: int, tag: int = 0) -> Work:
         (tensor,) = tensors
         return self._noted(self._runner.send(self._group, tensor, self.member(dstRank), tag))
+
+    def send_in_background(self, tensor: Tensor, target: int, tag: int) -> None:
+        """Like `send`, for a large tensor that should not delay later calls. Its tag must serve no other `send`."""
+        self._runner.send(self._group, tensor, target, tag, in_background=True)
+
+    @property
+    def background(self) -> BackgroundMessages:
+        """Carries those tensors."""
+        return self._runner.links.background
 
     def recv(self, tensors: Sequence[Tensor], srcRank: int, tag: int = 0) -> Work:
         return self._receive(tensors, self.member(srcRank), tag)

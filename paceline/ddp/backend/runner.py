@@ -11,6 +11,7 @@ from typing import Protocol
 import msgspec
 from torch import Tensor
 
+from paceline.client.background_messages import BackgroundMessages
 from paceline.ddp.backend.calls import POINT_TO_POINT, Call, Group, Header, Message, Slot, spans
 from paceline.ddp.backend.threads import GrowingThreadPool
 from paceline.ddp.backend.waits import WaitTotals
@@ -34,6 +35,10 @@ _HEADERS = msgspec.json.Decoder(Header)
 
 class Links(Protocol):
     """Carries messages to the other ranks, whose `Runner.deliver` receives each once, and in order."""
+
+    @property
+    def background(self) -> BackgroundMessages:
+        """Carries the messages that others may overtake."""
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         """Queue a message, and return at once. The payload must never change."""
@@ -62,7 +67,7 @@ class Runner:
         self.rank = rank
         self.now_s = 0.0
         self.first_error: Exception | None = None
-        self._links = links
+        self.links = links
         self._lock = threading.Lock()
         self._threads = GrowingThreadPool()
         self._totals = WaitTotals()
@@ -110,15 +115,15 @@ class Runner:
             call.work.outcome.is_done.wait()
         self._begin_phase(barrier, parts)
 
-    def send(self, group: Group, tensor: Tensor, target: int, tag: int) -> Work:
+    def send(self, group: Group, tensor: Tensor, target: int, tag: int, in_background: bool = False) -> Work:
         """Queue a copy of a tensor for a rank of the group. The work ends without waiting for that rank."""
         self._wait_for_writers([tensor])
         collective = collectives.send(tensor)
         (values,) = next(collective.phases)
         call = self._point_to_point(group, collective, tag, math.inf)
         if (peer := group.ranks[target]) != self.rank:
-            self._links.wait_for_room(peer)
-        self._post(peer, call.header, values)
+            self.links.wait_for_room(peer)
+        self._post(peer, call.header, values, in_background)
         self._expect(call, set())
         return call.work
 
@@ -137,7 +142,7 @@ class Runner:
             for call in calls:
                 self._on_wait(weakref.ref(call))
                 call.work.outcome.is_done.wait()
-        self._links.flush()
+        self.links.flush()
 
     def _point_to_point(self, group: Group, collective: Collective, tag: int, timeout_s: float) -> Call:
         header = Header(group.key, str(tag), POINT_TO_POINT, dtype_name(collective.dtype), program_line())
@@ -184,15 +189,17 @@ class Runner:
             self._post(ranks[target], call.header, parts[target])
         self._expect(call, set(ranks) - {self.rank})
 
-    def _post(self, peer: int, header: Header, values: Tensor) -> None:
+    def _post(self, peer: int, header: Header, values: Tensor, in_background: bool = False) -> None:
         payload = as_bytes(values) if len(values) else b""
         with self._lock:
             self._totals.count_sent(peer, len(payload))
         topic = msgspec.json.encode(header).decode()
         if peer == self.rank:
             self.deliver(peer, topic, payload)
+        elif in_background:
+            self.links.background.post(peer, topic, payload)
         else:
-            self._links.post(peer, topic, payload)
+            self.links.post(peer, topic, payload)
 
     def _expect(self, call: Call, sources: set[int]) -> None:
         """Let a call wait for these ranks' messages, some of which may be here already."""

@@ -40,11 +40,16 @@ def why_unavailable() -> str:
 
 @contextlib.contextmanager
 def star(
-    hosts: int, bits_per_s: float | Sequence[float], delays_s: Sequence[float] = (), burst_s: float = BURST_S
+    hosts: int,
+    bits_per_s: float | Sequence[float],
+    delays_s: Sequence[float] = (),
+    burst_s: float = BURST_S,
+    first_upload_bits_per_s: float = 0.0,
 ) -> Iterator[list[str]]:
     """Create hosts around one switch and yield their namespace names. Host i has `address(i)`. The latency between two
     hosts is the larger of their delays, accurate to about a millisecond. An idle link lets the data of `burst_s` pass
-    at once; longer bursts allow larger segments, which cost the switch less CPU. Raises OSError."""
+    at once; longer bursts allow larger segments, which cost the switch less CPU. Host 0 may upload at another rate, as
+    from a home. Raises OSError."""
     if reason := why_unavailable():
         raise OSError(reason)
     _remove_stale()
@@ -64,7 +69,7 @@ def star(
             for device in ("lo", "eth0"):
                 _run(f"ip -n {name} link set {device} up")
             _run(f"ip -n {switch} link set port{i} master bridge up")
-            _shape(name, "eth0", rates[i], burst_s)
+            _shape(name, "eth0", (i == 0 and first_upload_bits_per_s) or rates[i], burst_s)
             _shape(switch, f"port{i}", rates[i], burst_s)
         if any(delays_s):  # A bridge cannot delay packets, so a process of ours takes its place.
             _run(f"ip -n {switch} link del bridge")

@@ -44,6 +44,7 @@ from paceline.machines.choice.fallbacks import Fallbacks
 from paceline.machines.choice.frozen_models import FrozenModels
 from paceline.machines.choice.kinds.base import Setting, WayKind
 from paceline.machines.choice.kinds.table import KINDS
+from paceline.machines.choice.late_steps import LateSteps
 from paceline.machines.choice.measurement import Profiler
 from paceline.machines.choice.memory_watch import MemoryWatch
 from paceline.machines.choice.side_calls import RepeatedDraws, SideCalls
@@ -89,7 +90,9 @@ class AdaptiveModel(WayRunner):
             choice should not rest on another one, such as a test of the model before the loop. The worker sets it.
     """
 
-    def __init__(self, shared: SharedModel, optimizers: Sequence[Optimizer], job: Job, memory: MemoryPlan) -> None:
+    def __init__(
+        self, shared: SharedModel, optimizers: Sequence[Optimizer], job: Job, memory: MemoryPlan, late: LateSteps
+    ) -> None:
         mesh = shared.mesh
         assert isinstance(mesh, LinkMesh)
         self.is_representative: Callable[[], bool] = lambda: True
@@ -97,6 +100,7 @@ class AdaptiveModel(WayRunner):
         self._mesh = mesh
         self._placement = shared.placement
         self._memory = memory
+        self._late = late
         self._steps = 0
         self._steps_beside_frozen = 0
         self._is_between_steps = True
@@ -109,7 +113,7 @@ class AdaptiveModel(WayRunner):
         profiler = Profiler(shared, memory, optimizers)
         shared.route_to(self)  # From now on, the script's calls arrive at `forward` and `run_loss`.
         setting = Setting(shared=shared, job=job, memory=memory, on_body=self._before_shared_pass)
-        self.arrangement = Arrangement(setting, self.frozen)
+        self.arrangement = Arrangement(setting, self.frozen, late)
         self._clock = StepClock(shared)
         self.arrangement.on_adopted = self._clock.restart
         self._memory_watch = MemoryWatch(mesh, memory)
@@ -171,6 +175,7 @@ class AdaptiveModel(WayRunner):
         turns = self._turns
         if turns is None:
             return None
+        self._late.before_pass()
         taken = turns.black_box.take(batch)
         if taken is not None:
             self._count_library_pass(batch)
@@ -189,6 +194,7 @@ class AdaptiveModel(WayRunner):
         if turns is None:  # Every machine calls the function, and its calls of the model arrive at `forward`.
             with self._in_library_loss():
                 return function(batch)
+        self._late.before_pass()
         self._count_library_pass(batch)
         with self._mesh.sharing_exceptions("a forward pass"):
             self._shared.pass_check.before_pass(lambda: Workload(function, batch), LIBRARY_LOSS)
@@ -241,11 +247,13 @@ class AdaptiveModel(WayRunner):
         if call.is_recomputation:  # An activation checkpoint repeats a part of a pass that has begun earlier.
             return self._run_in_way(call)
         if not self._trains(call):
+            self._late.before_call(call, trains=False)
             return self._side_call(call)
         if call.is_in_backward:  # A hook repeats an earlier call, so the way must stay.
             self._shared.gradients.before_forward()
         elif not call.has_cache:  # A call with a key-value cache is neither divided nor taken in turn.
             self._before_pass(call.work, call.module)
+        self._late.before_call(call, trains=True)
         watch_output = self._output_watcher(call)
         result = self._run_in_way(call)
         # `then` applies the function to the output, at once or when the `Resumable` has been run.
@@ -259,6 +267,7 @@ class AdaptiveModel(WayRunner):
 
     def run_loss(self, work: Workload, caller: object, scale: Scale) -> Tensor:
         self._before_pass(work, caller)
+        self._late.before_pass()
         return self._runner.run_loss(work, caller, scale)
 
     def _trains(self, call: Call) -> bool:

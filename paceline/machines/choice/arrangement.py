@@ -12,6 +12,7 @@ from paceline.errors import ModelError
 from paceline.machines.choice.frozen_models import FrozenModels
 from paceline.machines.choice.kinds.base import Setting
 from paceline.machines.choice.kinds.table import KINDS
+from paceline.machines.choice.late_steps import LateSteps
 from paceline.machines.choice.links import slow_ranks
 from paceline.machines.choice.ways import Prediction, Profile, Way
 from paceline.machines.divided.cost import DivisionCost
@@ -48,10 +49,11 @@ class Arrangement:
         on_adopted: Is called when a choice has taken effect.
     """
 
-    def __init__(self, setting: Setting, frozen: FrozenModels) -> None:
+    def __init__(self, setting: Setting, frozen: FrozenModels, late: LateSteps) -> None:
         shared = setting.shared
         parallel = setting.job.parallel
         self._setting = setting
+        self._late = late
         self._shared = shared
         self._mesh = shared.link_mesh
         self._placement = shared.placement
@@ -125,6 +127,7 @@ class Arrangement:
         self.runner = self._runner_of(way)
         self._configure()
         self.runner.activate()
+        self._late.on_way(way)
         self.runner.begin_step(self.pass_sizes)
         self.frozen.runner = self.runner
         self.frozen.shares = {}
@@ -210,6 +213,7 @@ class Arrangement:
         mesh = self._mesh
         shared = self._shared
         shared.deliveries.receive_all()  # The ranks may get other numbers.
+        self._late.before_way(way)
         KINDS[way.kind].place(shared, way)
         with using_stand_ins():
             for callback in self.on_rearranged.values():

@@ -96,6 +96,7 @@ class Chooser:
         self._profile: Profile | None = None
         self._review: _Review | None = None
         self._has_begun = False
+        self._are_sums_late = False
         self._outline: Profile | None = None
         """It exists while every machine computes and times whole steps, in place of trial passes."""
         self._balancing_step = 0
@@ -221,8 +222,15 @@ class Chooser:
         # The machines may have become slower for a whole batch too.
         profile.machines = [replace(each, whole_s=0.0) for each in profile.machines]
         corrected = step_watch.corrected(profile, way, observed)
-        # Measuring stops the training for a round with each machine.
-        return with_links(corrected, measure_links(self._mesh)) if self._watch.may_links_differ else corrected
+        # Measuring stops the training for a round with each machine. A late sum would share the link with the probes.
+        if self._watch.may_links_differ and not self._are_sums_late:
+            return with_links(corrected, measure_links(self._mesh))
+        return corrected
+
+    def on_late_sums(self) -> None:
+        """Note that each machine steps its own optimizer from now on."""
+        self._are_sums_late = True
+        self.rule_out({STAGES: "each machine has its own optimizer state"})
 
     def on_codec_change(self) -> None:
         """Judge the way only by steps with the new codec. Slower ones might make a machine leave for good."""
@@ -448,7 +456,8 @@ class Chooser:
 
         def ranking(profile: Profile) -> list[Prediction]:
             found = self._improvements(review, profile)
-            return [each for each in found if self._with_moving_s(profile, each) < review.step_s]
+            current_s = review.step_s * prediction.predict(profile, self._arrangement.way).step_factor
+            return [each for each in found if self._with_moving_s(profile, each) * each.step_factor < current_s]
 
         if not self._switch(ranking, work, caller, began_s, review.cause):
             self._arrangement.undo_trials()  # A rejected way may have moved the weights.

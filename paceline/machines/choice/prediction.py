@@ -5,11 +5,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from paceline.costs import late_sums
 from paceline.costs.codecs import AUTO_CODECS, TOLERANCE, most_bits
 from paceline.machines.choice import timing
 from paceline.machines.choice.kinds.base import MIN_GAIN
 from paceline.machines.choice.kinds.table import KINDS
-from paceline.machines.choice.ways import Prediction, Profile, SideCall, Way
+from paceline.machines.choice.ways import LATE_SUMS, Prediction, Profile, SideCall, Way
 from paceline.machines.divided.cost import DivisionCost
 from paceline.split.control_rounds import hops as control_hops
 from paceline.split.sharing.memory import MARGINS
@@ -41,7 +42,7 @@ def preference(prediction: Prediction) -> tuple[int, float]:
     if misses == len(MARGINS):
         return misses, prediction.load
     handicap = 0.0 if prediction.codec == "none" else TOLERANCE  # An exact way wins if it is about as fast.
-    return misses, prediction.step_s * (1 - KINDS[prediction.way.kind].advantage + handicap)
+    return misses, prediction.step_s * prediction.step_factor * (1 - KINDS[prediction.way.kind].advantage + handicap)
 
 
 def predict(profile: Profile, way: Way) -> Prediction:
@@ -55,12 +56,29 @@ def predict(profile: Profile, way: Way) -> Prediction:
     busy_s = [sums * each for each in times[codec][1]]
     memory = kind.needs(profile, way)
     found = Prediction(way, step_s[codec], busy_s, memory, kind.load(profile, way, memory), codec)
+    if profile.may_be_late and LATE_SUMS not in profile.obstacles and sums == 1:
+        found = _late_if_faster(profile, found, outside_s)
     if profile.sum_codec == "auto" and found.load > MARGINS[0]:
         # The memory of the error feedback must not rule out a way that fits with exact sums.
-        exact = predict(replace(profile, sum_codec="none", feedback_bytes=0.0), way)
+        exact = predict(replace(profile, sum_codec="none", may_be_late=False, feedback_bytes=0.0), way)
         if preference(exact)[0] < preference(found)[0]:
             return replace(exact, may_compress=False)
     return found
+
+
+def _late_if_faster(profile: Profile, on_time: Prediction, outside_s: float) -> Prediction:
+    """Return the prediction with the mildest late sum, if that reaches a given loss sooner."""
+    way = on_time.way
+    kind = KINDS[way.kind]
+    if kind.has_stages or len(way.ranks) == 1:
+        return on_time
+    passes_s, busy_s = kind.passes_s(replace(profile, sum_share=0.0), way)
+    exact_s = timing.send_s(profile, way, timing.sent_gradients(way) * profile.total("trained_bytes"), 0)
+    link_s_by_codec = {codec: exact_s * share for codec, share in profile.sum_shares.items()}
+    lateness, step_s = late_sums.mildest(passes_s + outside_s, link_s_by_codec, len(way.ranks))
+    if not late_sums.is_worth_it(lateness, step_s, on_time.codec, on_time.step_s):
+        return on_time
+    return replace(on_time, step_s=step_s, busy_s=busy_s, lateness=lateness)
 
 
 def _profiles_by_codec(profile: Profile, way: Way) -> dict[str, Profile]:

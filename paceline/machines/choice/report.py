@@ -20,15 +20,11 @@ from paceline.machines.choice.ways import (
     Way,
 )
 from paceline.machines.divided.cost import DivisionCost
-from paceline.split.sharing.messages import INT8_SCALE
 from paceline.sums.auto_codec import hint_line
 from paceline.utils.phrases import plural
 
 HINT_GAIN = 1.2
 """A setting that changes the result is mentioned if it should be this many times as fast."""
-
-LONGEST_INTERVAL = 64
-"""Local steps are mentioned only if they hide the link within this many steps."""
 
 SLOW = 1.5
 """A machine's speed is named as a cause only if it takes this many times as long as another."""
@@ -219,31 +215,18 @@ def _idle_cause(profile: Profile, chosen: Way, rank: int) -> tuple[str, str]:
 
 
 def compression_hint(profile: Profile, chosen: Prediction) -> str:
-    """Return the line that recommends `--codec auto` to an exact run, or "" if that would gain little."""
+    """Return the line that recommends `--preset auto` to an exact run, or "" if that would gain little."""
     if profile.sum_codec != "none" or not profile.sum_shares:
         return ""
-    best = prediction.candidates(replace(profile, sum_codec="auto"))[0]
+    best = prediction.candidates(replace(profile, sum_codec="auto", may_be_late=True))[0]
     exact_s = min(chosen.step_s, prediction.candidates(profile)[0].step_s)
-    return hint_line(best.codec, best.step_s, exact_s) if best.load <= 1 else ""
+    return hint_line(best.codec, best.step_s, exact_s, lateness=best.lateness) if best.load <= 1 else ""
 
 
 def hints(profile: Profile, chosen: Prediction, machines: Sequence[int]) -> list[str]:
     """Return the other settings that should be much faster, but that only the user may choose."""
     found = []
     alone = [prediction.predict(profile.of_ranks([rank]), Way("alone")) for rank in range(len(profile.machines))]
-    gain = chosen.step_s * sum(1 / each.step_s for each in alone)
-    exchange_s = 8 * INT8_SCALE * profile.total("trained_bytes") / min(each.bits_per_s for each in profile.machines)
-    is_hidden = exchange_s + 4 * max(each.latency_s for each in profile.machines) < LONGEST_INTERVAL * chosen.step_s
-    if (
-        gain > HINT_GAIN
-        and is_hidden
-        and all(each.load <= 1 for each in alone)
-        and chosen.step_s > 10 * prediction.ALONE_S
-    ):
-        found.append(
-            f"--workers {len(alone)} --preset auto could train on up to {gain:.1f} times as many examples per second. "
-            "Its local steps change the result, and may need more examples"
-        )
     fastest = min(range(len(alone)), key=lambda rank: alone[rank].step_s)
     if fastest and alone[fastest].load <= 1 and HINT_GAIN * alone[fastest].step_s < chosen.step_s:
         found.append(

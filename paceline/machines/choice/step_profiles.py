@@ -12,6 +12,7 @@ loop say about a step. `AdaptiveModel` creates it and tells it about the loop, a
 from msgspec.structs import replace
 from torch import Tensor
 
+from paceline.costs import late_sums
 from paceline.costs.codecs import FEEDBACK_BYTES
 from paceline.machines.choice import prediction, real_steps
 from paceline.machines.choice.arrangement import Arrangement
@@ -137,10 +138,13 @@ class StepProfiles:
 
         profile.activation_scale = INT8_SCALE if job.codec == "int8" else 1.0
         profile.sum_codec = job.sum_codec
+        profile.may_be_late = job.autotune
         profile.sum_shares = sum_shares(self._shared.model, job.sum_codec)
         if job.sum_codec != "none":
             trained = sum(each.numel() for each in self._shared.model.parameters() if each.requires_grad)
             profile.feedback_bytes = FEEDBACK_BYTES * trained
+        if job.autotune:
+            profile.feedback_bytes = max(profile.feedback_bytes, late_sums.COPIES * profile.total("trained_bytes"))
 
         # Gradients that cannot wait for the end of the step, as under gradient hooks, are summed after every pass.
         can_wait = self._shared.gradients.can_wait

@@ -292,6 +292,7 @@ def improvements(
         if measured_s and not is_alike(way, each.way):
             each.step_s = measured_s.get(family(each.way), each.step_s)
         fits_no_worse = prediction.preference(each)[0] <= prediction.preference(current)[0]
-        if each.step_s < (1 - gain) * step_s and each.way != way and fits_no_worse:
+        is_faster = each.step_s * each.step_factor < (1 - gain) * step_s * current.step_factor
+        if is_faster and each.way != way and fits_no_worse:
             found.append(each)
     return sorted(found, key=prediction.preference)

@@ -1,4 +1,7 @@
-"""Compress the machines' gradient sum as the job's `codec` says, and choose its bits under "auto"."""
+"""Compress the machines' gradient sum as the job's `codec` says, and choose its bits under "auto".
+
+Under `preset = "auto"`, the sums also become late if too few bits would fit into the backward pass.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -8,14 +11,18 @@ from torch import Tensor, nn
 
 from paceline.codecs import sums
 from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
+from paceline.job import Job
+from paceline.machines.choice.late_steps import LateSteps
 from paceline.machines.choice.links import measure_links
-from paceline.machines.choice.ways import Prediction
+from paceline.machines.choice.ways import LATE_SUMS, Prediction
 from paceline.split.link_mesh import LinkMesh
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
-from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, switch_line
+from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, late_line, on_time_line, switch_line
 from paceline.sums.compression import Compression
+from paceline.sums.late_sum import KEPT_WEIGHTS
+from paceline.sums.schedule import slice_count
 
 logger = logging.getLogger(__name__)
 
@@ -37,19 +44,28 @@ class SumCompression:
     """Connects the sum's `Compression` to the script's steps, its loss scale and its checkpoints.
 
     Args:
-        codec: The job's `sum_codec`.
-        gives_hint: Whether an exact run should measure its first sums, to say what compression would gain. Machines
-            that choose their way know that from their predictions.
+        late: Carries out the late sums.
+        job: Has the `sum_codec`, and says whether the sums may be late.
 
     Attributes:
-        on_change: Is called when "auto" has taken another codec.
+        on_change: Is called when "auto" has taken another codec or lateness.
+        on_late: Is called when the sums become late.
+        rule_out: Gets the techniques that the machines can no longer choose, with their reasons.
     """
 
-    def __init__(self, shared: SharedModel, codec: str, gives_hint: bool) -> None:
+    def __init__(self, shared: SharedModel, late: LateSteps, job: Job) -> None:
+        codec = job.sum_codec
+        # An exact run measures its first sums, to say what the preset would gain. Machines that choose their way know
+        # that from their predictions.
+        gives_hint = not job.chooses_split
         total = shared.gradients.total
         assert isinstance(shared.mesh, LinkMesh)
         assert isinstance(total, LinkSum)
         self.on_change: Callable[[], object] = lambda: None
+        self.rule_out: Callable[[dict[str, str]], object] = lambda _: None
+        self.on_late: Callable[[], object] = lambda: None
+        self._late = late
+        self._may_be_late = job.autotune
         self._shared = shared
         self._mesh = shared.mesh
         self._is_automatic = codec == "auto"
@@ -102,10 +118,18 @@ class SumCompression:
             return None
         before_s = self._sending_s
         self._sending_s = self._total.busy_s
-        return self._meter.take()._replace(sending_s=self._sending_s - before_s)
+        times = self._meter.take()._replace(sending_s=self._sending_s - before_s)
+        if self._late.lateness is None:
+            return times
+        s_per_byte = self._mesh.links.background.take_s_per_byte()
+        return times._replace(link_s_per_byte=s_per_byte / slice_count(self._mesh.size))
 
-    def after_step(self, by_rank: Sequence[SumTimes]) -> None:
-        """Take every machine's `take_times`, and choose the next step's codec. This is collective."""
+    def after_step(self, by_rank: Sequence[SumTimes], keeps_weights: Callable[[], bool]) -> None:
+        """Take every machine's `take_times`, and choose the next step's sum. This is collective.
+
+        Args:
+            keeps_weights: Returns whether an optimizer has its own copy of the weights. It is collective too.
+        """
         if not (self._may_compress and self._is_replicated() and any(each.link_s_per_byte for each in by_rank)):
             return
         auto = self._auto
@@ -113,13 +137,39 @@ class SumCompression:
         codec = auto.propose(by_rank)
         if not self._is_automatic:
             self._give_hint(codec, by_rank)
+        elif self._follow_lateness(by_rank, keeps_weights):
+            return
         elif codec != auto.codec and (auto.codec != "none" or self._is_link_slow(by_rank)):
             self._switch(codec)
             self.on_change()
 
+    def _follow_lateness(self, by_rank: Sequence[SumTimes], keeps_weights: Callable[[], bool]) -> bool:
+        """Begin or adjust a late sum if that is due. Return whether the sums are late."""
+        current = self._late.lateness
+        lateness = self._auto.propose_lateness(by_rank, current) if self._may_be_late else None
+        if lateness is None or lateness == current:
+            return current is not None
+        if current is None:
+            if self._auto.codec == "none" and not self._is_link_slow(by_rank):
+                return False
+            if keeps_weights():
+                self._may_be_late = False
+                self.rule_out({LATE_SUMS: KEPT_WEIGHTS})
+                if self._mesh.is_leader:
+                    logger.info(on_time_line(KEPT_WEIGHTS))
+                return False
+            self._compression.use("none")  # That frees its residuals.
+            self._auto.switch(lateness.codec)
+            self.on_late()
+        self._late.use(lateness)
+        if self._mesh.is_leader:
+            logger.info(late_line(lateness))
+        self.on_change()
+        return True
+
     def start_as_predicted(self, chosen: Prediction) -> None:
         """Skip the exact first sum if the machines have measured already that it would take many steps' time."""
-        if not self._is_automatic:
+        if not self._is_automatic or self._late.lateness is not None:
             return
         self._may_compress = chosen.may_compress
         if not chosen.may_compress:
@@ -149,7 +199,9 @@ class SumCompression:
             return
         self._meter.is_on = False
         step_s = self._auto.step_s_by_codec
-        line = hint_line(codec, step_s[codec], step_s["none"])
+        lateness = self._auto.propose_lateness(by_rank, None)
+        best_s = step_s[codec] if lateness is None else self._auto.predict_late(by_rank)[1]
+        line = hint_line(codec, best_s, step_s["none"], lateness=lateness)
         if line and self._is_link_slow(by_rank) and self._mesh.is_leader:
             logger.info(line)
 
@@ -172,7 +224,8 @@ class SumCompression:
         # Every machine's residuals stop the training while they travel to the leader. They only make a resumed run
         # repeat the bits of an uninterrupted one, which "auto" does not promise.
         saved = Compression() if self._is_automatic else self._compression
-        return {"sum_codec": self._compression.name, "feedback": saved.state_dict()}
+        codec = self._auto.codec if self._is_automatic else self._compression.name
+        return {"sum_codec": codec, "feedback": saved.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         codec = state["sum_codec"].replace("8bit", "int8")  # Release 0.4.0 has stored that spelling.

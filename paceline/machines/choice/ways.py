@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from paceline.costs.late_sums import Lateness, extra_steps
 from paceline.machines.choice.links import Link
 from paceline.machines.divided.cost import DivisionCost
 
@@ -19,6 +20,7 @@ WHOLE_PASSES = "turns"
 DIVIDED_ROWS = "divided"
 STAGES = "pipeline"
 MICRO_BATCHES = "micro-batches"
+LATE_SUMS = "late sums"
 """The techniques that a script can rule out, as keys of `Profile.obstacles`.
 
 An obstacle applies to every kind of way that uses its technique, so the code that finds one needs to know no kind.
@@ -219,6 +221,7 @@ class Profile(Struct):
         loss_input_bytes: For each row, the largest output in float32, if the loop computes the loss from the outputs.
         activation_scale: The share of an activation's bytes that a pipeline's codec sends.
         sum_codec: The job's codec for the gradient sum. "auto" may also compress a pipeline's activations.
+        may_be_late: Whether the job allows late sums.
         sum_shares: By codec, the share of the gradients' bytes that it sends.
         sum_share: That share for the codec whose step is being predicted.
         feedback_bytes: The error feedback of a compressed sum.
@@ -253,6 +256,7 @@ class Profile(Struct):
     loss_input_bytes: float = 0.0
     activation_scale: float = 1.0
     sum_codec: str = "none"
+    may_be_late: bool = False
     sum_shares: dict[str, float] = field(default_factory=dict)
     sum_share: float = 1.0
     feedback_bytes: float = 0.0
@@ -299,7 +303,7 @@ class Prediction(Struct):
 
     `load` is the largest share of a machine's memory that it needs. `codec` is the one that the job's `sum_codec`
     leads to, for the gradient sum or for a pipeline's activations.
-    "auto" `may_compress` only if the error feedback fits.
+    "auto" `may_compress` only if the error feedback fits. A sum with a `lateness` travels behind the next steps.
     """
 
     way: Way
@@ -309,3 +313,9 @@ class Prediction(Struct):
     load: float
     codec: str = "none"
     may_compress: bool = True
+    lateness: Lateness | None = None
+
+    @property
+    def step_factor(self) -> float:
+        """The steps that this way needs for each of an exact one, if its sums are late."""
+        return 1.0 if self.lateness is None else 1 + extra_steps(*self.lateness)

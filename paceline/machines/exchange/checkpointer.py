@@ -54,6 +54,10 @@ class MachinesCheckpointer(SplitCheckpointer):
                 return keep_nothing
         return functools.partial(step_starts.keep, start)
 
+    def _state_dict(self, position: Any) -> dict[str, Any]:
+        self._mesh.closing_audits.catch_up(True)  # A checkpoint holds only the agreed weights.
+        return super()._state_dict(position)
+
     def _own_state_dict(self, position: Any) -> dict[str, Any]:
         """Return this rank's state. It leaves out the error feedback, which is as large as the gradients."""
         state = self._components.state_dict(position)

@@ -51,6 +51,7 @@ class StageFiles(checkpoints.ShardedFiles):
         self._mesh = model.mesh
         self._pipeline = model.pipeline
         self._adaptive = model.adaptive
+        self._late = model.late
         self._resumed: checkpoint_folder.Checkpoint | None = None
         """The resumed checkpoint, if it has stage files."""
         self._own_files: SavedModel | None = None
@@ -96,6 +97,8 @@ class StageFiles(checkpoints.ShardedFiles):
         """Return why the leader could not write a checkpoint by itself, or "". Every machine gets the same answer."""
         if not self._placement.sharers:
             return "each machine holds only a part of the model"
+        if self._late.lateness is not None:
+            return "the other machines' latest updates were still on their way"
         if not dirty_tracking.is_access_reported:
             return "patch_torch = false hides writes to the weights"
         return ""

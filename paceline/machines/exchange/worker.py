@@ -18,6 +18,7 @@ from paceline.split.exchange.commands import Commands
 from paceline.split.exchange.worker import Inspection, SplitExchange
 from paceline.split.split_model import SplitModel
 from paceline.store.events.time_breakdown import Meter
+from paceline.sums.late_sum import keeps_weights
 from paceline.train.exchange.interfaces import Contribution, Exchange, StepResult
 
 
@@ -77,6 +78,12 @@ class MachinesExchange(SplitExchange):
     def _can_follow_leader(self, optimizer_index: int) -> bool:
         """Machines act as the first one's process, so its settings count, as when a schedule follows the clock."""
         return optimizer_index not in self._shards.custom
+
+    def keeps_weights(self) -> bool:
+        """Return whether an optimizer has its own copy of the weights. All machines call this."""
+        shards = self._shards
+        found = any(keeps_weights(each, shards.state(at).values()) for at, each in enumerate(shards.parameters))
+        return any(self._model.mesh.all_gather("the optimizers' copies of the weights", found))
 
     # State ------------------------------------------------------------------------------------------------------------
 

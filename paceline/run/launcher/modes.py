@@ -16,7 +16,7 @@ from paceline.job import Job
 from paceline.store.run import Run
 
 OF_WORKERS = (
-    "most_workers", "autotune", "when", "via", "every", "outer", "parts", "delay", "mix", "merge", "assignment",
+    "most_workers", "when", "via", "every", "outer", "parts", "delay", "mix", "merge", "assignment",
     "scheduler_steps", "piece_bytes", "lanes", "overlap", "link_bits_per_s", "codec_down",
 )  # fmt: skip
 """These arrange several workers, or their links to the servers, unless they have their default values."""

@@ -61,7 +61,7 @@ def steps_on_servers(job: Job, split: SplitModel) -> bool:
         if problem:
             raise OptimizerError(problem, f'{ELEMENTWISE}, or via = "servers" with every = 1')
         return False
-    if problem and job.autotune:
+    if problem and job.tunes_workers:
         raise OptimizerError(f"{problem}, so it cannot switch to local steps", f"{ELEMENTWISE}, or remove the preset")
     if problem and split.mesh.is_leader:
         trained = sum(shard.numel * shard.dtype.itemsize for shard in split.shards if shard.parameter.requires_grad)

@@ -56,9 +56,13 @@ class ReplicatedTensors:
         self._reported: set[str] = set()
         self._agreed_at = 0
 
+    def is_due(self, step: int) -> bool:
+        """Return whether `sample` reads the weights."""
+        return self._sampler.is_due(step)
+
     def sample(self, split: SplitModel, step: int) -> m.WeightSample | None:
         """Return what this rank must share for `compare`, if a check is due."""
-        if not self._sampler.is_due(step):
+        if not self.is_due(step):
             return None
         return self._sampler.take(step, [each.value if each.is_held else None for each in _replicated(split)])
 

@@ -87,6 +87,8 @@ class SharedGradients(Backlog):
         sums: The number of sums so far.
         has_common_gradients: Whether every rank has computed some gradients by itself since the last `finish`.
         around_shared_work: Returns a scope for each block of `timed` that the machines share.
+        around_trial: Returns a scope for each trial, in which the ranks must have the same weights.
+        is_own: Returns whether each rank trains the parameter with this index on its own gradient.
         model_s: The time spent in `timed`, without waits.
         overhead_s: The time spent in `overhead` outside the model, which one process would not need.
         undisturbed_s: The time spent in `undisturbed`, and `undisturbed_size` the size of those passes.
@@ -97,6 +99,8 @@ class SharedGradients(Backlog):
         super().__init__()
         self.after_backward: list[Callable[[], None]] = []
         self.around_shared_work: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.around_trial: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.is_own: Callable[[int], bool] = lambda _: False
         self.queue = BackwardQueue()
         self.may_wait = False
         self.expected_passes = 1
@@ -164,6 +168,10 @@ class SharedGradients(Backlog):
     def replicated(self) -> dict[int, Tensor]:
         """The trained parameters that several ranks hold, by their index in the model."""
         return {index: each for index in self._replicated if (each := self._parameters[index]).requires_grad}
+
+    def parameter(self, index: int) -> nn.Parameter:
+        """Return the parameter with an index of `replicated`."""
+        return self._parameters[index]
 
     @property
     def can_wait(self) -> bool:
@@ -389,7 +397,7 @@ class SharedGradients(Backlog):
         was_paused = self._is_paused
         self._is_paused = True
         try:
-            with self._sum_check.paused():
+            with self._sum_check.paused(), self.around_trial():
                 yield
         finally:
             self._is_paused = was_paused
@@ -408,6 +416,10 @@ class SharedGradients(Backlog):
         self.has_common_gradients = False
         self.is_accumulating = False
         if has_common and self._channel.mesh.parallel.pipeline > 1:
+            differing = {name for index, name in enumerate(self._named) if self.is_own(index)} & names
+            if differing:  # The ranks' losses have read weights in which they differ.
+                self._channel.loss_record.skip_step()
+                names -= differing
             parameters = placement.parameters(replicated=True).items()
             own = [each for name, each in parameters if each.requires_grad and (name in names or not placement.sharers)]
             with self.overhead():

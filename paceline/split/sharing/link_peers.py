@@ -10,7 +10,7 @@ messages to a peer may be:
 """
 
 import functools
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
@@ -41,6 +41,7 @@ class Manifest(msgspec.Struct, array_like=True):
         sparse: The leaves for which it has a sparse term.
         line: The line at which the machine's program needs the sum, for error messages.
         samples: What the `SumCheck` has noted of its gradients.
+        norm: That of its estimate of the sum, if it keeps its terms to itself.
     """
 
     passes: int
@@ -49,6 +50,7 @@ class Manifest(msgspec.Struct, array_like=True):
     sparse: list[int]
     line: str = ""
     samples: Samples = {}
+    norm: float = 0.0
 
 
 class LinkPeers:
@@ -125,6 +127,11 @@ class LinkPeers:
         if awaited:
             self._wait_for_news(awaited)
         return bool(awaited)
+
+    def wait_for_manifests(self) -> None:
+        """Wait for all peers' manifests, in a sum for which they send no terms. Any that they have sent are dropped."""
+        for peer in self._mesh.peers:
+            deque(self.receive_terms(peer), maxlen=0)
 
     def receive_terms(self, peer: int) -> Iterator[Tensors]:
         # A peer that is further on may have sent the term of a leaf that the script had yet to unfreeze here.

@@ -8,13 +8,15 @@ steps, it calls the base class's `finish` on every machine. That calls `_totals`
 """
 
 import contextlib
+import math
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from paceline.model.gradient_norms import norms_of
 from paceline.model.passes.trials import read_clock
 from paceline.model.tensor_bytes import own_hook
 from paceline.split.sharing.gradient_sums import GradientSum
@@ -26,7 +28,19 @@ from paceline.sums.peer_sum import PeerSum
 from paceline.sums.residuals import is_reset
 from paceline.sums.schedule import assign_small_leaves, slice_count
 from paceline.utils.program_line import program_line
-from paceline.utils.torch_private import post_accumulate_grad_hooks
+from paceline.utils.torch_private import foreach_mul_, post_accumulate_grad_hooks
+
+
+class OwnTerms(NamedTuple):
+    """Makes each machine keep its terms, because the machines average their weights' changes instead.
+
+    Attributes:
+        factor: Turns this machine's term into an estimate of the whole sum.
+        on_gradients: Gets this machine's estimate for each leaf with a term on any machine, and all machines' norms.
+    """
+
+    factor: float
+    on_gradients: Callable[[Mapping[int, Tensor], Sequence[float]], object]
 
 
 class LinkSum(GradientSum):
@@ -49,6 +63,7 @@ class LinkSum(GradientSum):
         may_compress: Returns whether the codec applies to the sum that begins now.
         slow_ranks: The ranks whose links should carry as little as possible. All machines change it together.
         check: Verifies the exact sums, if it is set.
+        own_terms: If it is set, only the manifests travel.
     """
 
     _channel: LinkChannel
@@ -60,6 +75,7 @@ class LinkSum(GradientSum):
         self.may_compress: Callable[[], bool] = lambda: True
         self.slow_ranks: Collection[int] = ()
         self.check: SumCheck | None = None
+        self.own_terms: OwnTerms | None = None
         self._own_samples: Samples = {}
         self._mesh = channel.mesh
         self._sum = PeerSum(self.peers, {})
@@ -78,7 +94,7 @@ class LinkSum(GradientSum):
 
     @contextlib.contextmanager
     def _sending(self, leaves: Mapping[int, Tensor], is_last: bool) -> Iterator[None]:
-        sends_early = is_last and bool(self._mesh.peers)
+        sends_early = is_last and bool(self._mesh.peers) and self.own_terms is None
         if not sends_early:
             self._sent.clear()  # This pass may change terms that an earlier one has sent.
             with self.adding(leaves):
@@ -123,7 +139,7 @@ class LinkSum(GradientSum):
         pending = residuals.pending_indices
         residuals.roll_back({index for index in pending if index not in leaves or is_reset(leaves[index])})
         residuals.rescale()
-        if is_exact and self.check is not None and self._mesh.peers:
+        if is_exact and self.check is not None and self._mesh.peers and self.own_terms is None:
             self.check.begin(leaves)
 
     def is_awaited(self, passes: int) -> bool:
@@ -153,6 +169,8 @@ class LinkSum(GradientSum):
         """
         if not self._leaves:
             return super()._totals(passes, meanwhile)
+        if self.own_terms is not None:
+            return self._own_totals(self.own_terms, passes, meanwhile)
         self._send_rest(passes)
         meanwhile()
         while self._add_arrived() and self.peers.wait_for_terms():
@@ -165,6 +183,35 @@ class LinkSum(GradientSum):
         for manifest in self.peers.manifests.values():
             dense.update(manifest.dense)
         return {index: (_laid_out_like(self._leaves[index], total), index in dense) for index, total in totals.items()}
+
+    def _own_totals(
+        self, own: OwnTerms, passes: int, meanwhile: Callable[[], object]
+    ) -> dict[int, tuple[Tensor, bool]]:
+        """Return this machine's estimates in place of the sums.
+
+        The script must take the same decisions everywhere. So the same leaves get a gradient on all machines, and if
+        one machine's are not finite, neither are the others'.
+        """
+        terms = {index: term.detach().to_dense() for index, term in self._terms.items()}
+        if terms:
+            foreach_mul_(list(terms.values()), own.factor)
+        manifest = self._manifest(passes, buckets=0)
+        manifest.norm = math.hypot(*norms_of(list(terms.values())))
+        self.peers.send_manifest(manifest)
+        self.peers.meter.end_terms()
+        meanwhile()
+        self.peers.wait_for_manifests()
+
+        by_rank = self.peers.manifests | {self._mesh.rank: manifest}
+        norms = [by_rank[rank].norm for rank in range(self._mesh.size)]
+        dense = {index for each in by_rank.values() for index in each.dense}
+        present = sorted(dense.union(*(each.sparse for each in by_rank.values())))
+        totals = {index: terms[index] if index in terms else torch.zeros_like(self._leaves[index]) for index in present}
+        if math.isfinite(manifest.norm) and not math.isfinite(sum(norms)):
+            for total in totals.values():
+                total.fill_(math.nan)
+        own.on_gradients(totals, norms)
+        return {index: (total, index in dense) for index, total in totals.items()}
 
     def _verify(self, totals: Mapping[int, Tensor]) -> None:
         if self.check is not None:
@@ -199,19 +246,23 @@ class LinkSum(GradientSum):
         unsent = {index: term for index, term in self._terms.items() if index not in self._sent}
         buckets = self._sum.buckets(unsent)
         self._own_samples = {} if self.check is None else self.check.own_samples()
-        manifest = Manifest(
+        self.peers.send_manifest(self._manifest(passes, len(buckets)))
+        for bucket in buckets:
+            self._sum.send(bucket)
+        self.peers.meter.end_terms()
+
+    def _manifest(self, passes: int, buckets: int) -> Manifest:
+        """Return the manifest of the final terms, which so many further buckets follow."""
+        early_buckets = self._early_buckets
+        self._early_buckets = 0
+        return Manifest(
             passes=passes,
-            buckets=self._early_buckets + len(buckets),
+            buckets=early_buckets + buckets,
             dense=[index for index, term in self._terms.items() if not term.is_sparse],
             sparse=[index for index, term in self._terms.items() if term.is_sparse],
             line=program_line(),
             samples=self._own_samples,
         )
-        self._early_buckets = 0
-        self.peers.send_manifest(manifest)
-        for bucket in buckets:
-            self._sum.send(bucket)
-        self.peers.meter.end_terms()
 
 
 def new_sum(channel: Channel, topic: str) -> GradientSum:

@@ -1,0 +1,158 @@
+"""Whole runs of machines under `preset = "auto"`, on a link that is far too slow for their steps."""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import paceline
+from paceline.errors import JobError
+from paceline.job import job
+from paceline.model.tensor_hashes import digest_of
+from tests.machines import script
+from tests.machines.pool import Pool, assert_weights
+from tests.support.deployment import in_background, wait_for
+
+STEPS, PASSES, ROWS, WIDTH = 20, 2, 6, 512
+SLOW = {"preset": "auto", "network": "2mbit 2ms"}
+LATE = "each machine steps its own optimizer"
+
+
+def fit(worker=None, **args):
+    """Train with all that needs one model: clipping, a loss scale, skipped steps, an average, and evaluations."""
+    args = worker.args if worker else args
+    torch.manual_seed(0)
+    layers = nn.Linear(32, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 32)
+    model = nn.Sequential(*layers)
+    optimizer = (KeepsWeights if args.get("keeps_weights") else torch.optim.Adam)(model.parameters(), 1e-3)
+    inputs = torch.randn((STEPS + 1) * PASSES * ROWS, 32)
+    held_out, inputs = inputs.tensor_split([PASSES * ROWS])
+    loader = DataLoader(TensorDataset(inputs, inputs.roll(1, 1)), PASSES * ROWS)
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=3)
+    if worker:
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    seen = []
+    for step, (inputs, targets) in enumerate(loader):
+        for number, (x, y) in enumerate(zip(inputs.chunk(PASSES), targets.chunk(PASSES), strict=True)):
+            loss = nn.functional.mse_loss(model(x), y)
+            scaler.scale(loss * (3e38 if (step, number) == (9, 1) else 1)).backward()
+        scaler.unscale_(optimizer)
+        norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        if step != 12:
+            scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+        model.eval()
+        with torch.no_grad():
+            held_out_loss = nn.functional.mse_loss(model(held_out), held_out.roll(1, 1)).item()
+        model.train()
+        weights = [digest_of(each.detach()) for each in model.parameters()]
+        seen.append([held_out_loss, loss.item(), str(norm.item()), scaler.get_scale(), weights])
+    if worker:
+        Path(args["folder"], f"seen-{worker.process_rank}").write_text(json.dumps(seen))
+    with torch.no_grad():
+        return seen, nn.functional.mse_loss(model(held_out), held_out.roll(1, 1)).item(), model
+
+
+class KeepsWeights(torch.optim.Optimizer):
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for each in group["params"]:
+                master = self.state[each].setdefault("master", each.clone())
+                each.copy_(master.sub_(each.grad.sign(), alpha=group["lr"]))
+
+
+def add_up(worker=None):
+    """The gradients do not depend on the weights, and two bits hold them. The result is thus the sum of all updates."""
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False))
+    nn.init.zeros_(model[0].weight)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    loader = DataLoader(torch.linspace(1, 2, STEPS * ROWS)[:, None].repeat(1, WIDTH), ROWS)
+    if worker:
+        model, optimizer, loader = worker.prepare(model, optimizer, loader)
+    for inputs in loader:
+        if worker:
+            script.pause(worker)
+        for x in inputs.chunk(3 if worker and worker.args.get("thirds") else 2):
+            model(x).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.state_dict()
+
+
+def launch(function, folder, args=None, **settings):
+    settings = {"machines": 2, "threads": 1, "runs": folder} | settings
+    args = {"folder": str(folder)} | (args or {})
+    return paceline.launch(f"{__file__}:{function.__name__}", progress=False, args=args, **settings)
+
+
+def assert_has_all_updates(run):
+    """One machine's update of one step is 1.7% of the result or more."""
+    [found], [expected] = run.weights().values(), add_up().values()
+    assert (found / expected - 1).abs().max() < 0.008
+
+
+@pytest.mark.parametrize("settings", [{"turns": [1, 1]}, {"machines": 3, "shares": [1, 2, 3]}])
+def test_the_script_sees_one_model_that_learns(tmp_path, capfd, settings):
+    run = launch(fit, tmp_path, **SLOW, **settings)
+    assert LATE in capfd.readouterr().err
+    first, *others = (json.loads(path.read_text()) for path in tmp_path.glob("seen-*"))
+    assert others == [first] * (settings.get("machines", 2) - 1)
+
+    exact, exact_loss, model = fit()
+    assert [scale for *_, scale, _ in first] == [scale for *_, scale, _ in exact]
+    model.load_state_dict(run.weights())
+    torch.manual_seed(1)
+    inputs = torch.randn(256, 32)
+    before = exact[0][0]
+    assert before - nn.functional.mse_loss(model(inputs), inputs.roll(1, 1)) > 0.7 * (before - exact_loss)
+
+
+def test_a_fast_link_stays_exact(tmp_path, capfd):
+    run = launch(fit, tmp_path, preset="auto", turns=[1, 1])
+    assert "auto:" not in capfd.readouterr().err
+    assert_weights(run.weights(), launch(fit, tmp_path, turns=[1, 1]).weights())
+
+
+def test_an_optimizer_with_its_own_copy_of_the_weights_keeps_the_sums_on_time(tmp_path, capfd):
+    launch(fit, tmp_path, {"keeps_weights": True}, turns=[1, 1], **SLOW)
+    printed = capfd.readouterr().err
+    assert printed.count("the optimizer keeps its own copy of the weights") == 1
+    assert LATE not in printed
+
+
+@pytest.mark.parametrize("turns", [[1, 1], [2, 1], [1, 1, 1]])
+def test_the_final_weights_have_every_update(tmp_path, capfd, turns):
+    run = launch(add_up, tmp_path, {"thirds": sum(turns) == 3}, machines=len(turns), turns=turns, **SLOW)
+    assert LATE in capfd.readouterr().err
+    assert_has_all_updates(run)
+
+
+def test_a_lost_machine_and_the_resume_lose_no_update(tmp_path, capfd):
+    pool = Pool(tmp_path, holds=[11, 13])
+    settings = {"turns": [1, 1], "name": "run", "save_every": 10, "on_failure": "restart"}
+    running = in_background(launch, add_up, tmp_path, {"gates": str(tmp_path)}, **SLOW, **settings)
+    pool.release_when_saved(11)
+    pid = pool.wait_at(13)[1]
+    wait_for(lambda: pool.saved_steps(is_complete=True) == 10)
+    assert LATE in capfd.readouterr().err
+    os.kill(pid, signal.SIGKILL)
+    pool.release(13)
+    assert_has_all_updates(running.result(120))
+
+
+def test_the_preset_needs_machines_that_sum_their_gradients():
+    assert job(machines=2, preset="auto").sum_codec == "auto"
+    with pytest.raises(JobError, match="a pipeline sums no gradients"):
+        job(machines=2, preset="auto", cuts=[1])
+    with pytest.raises(JobError, match="leave out workers or machines"):
+        job(machines=2, workers=2, preset="auto")
