@@ -19,6 +19,7 @@ BENCHMARKS = {
     "paced": "paced.comparison",
     "paced_loops": "paced.comparison",
     "paced_compressed": "paced.comparison",
+    "paced_preset": "paced.comparison",
     "paced_ddp": "paced.comparison",
     "paced_ssh": "paced.comparison",
     "compressed_loss": "compressed_loss.comparison",

@@ -1,10 +1,13 @@
 """The short, rounded tables of `docs/speed.md`. Each function yields a header and then the rows."""
 
+import functools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from benchmarks import report
-from benchmarks.paced.jobs import INTERNET, LAN, SCENARIOS, Link
+from benchmarks.paced.jobs import INTERNET, LAN, SCENARIOS, SLOW_INTERNET, Link
+from paceline.costs import late_sums
+from paceline.costs.codecs import AUTO_CODECS, BITS
 
 Lines = Iterator[Sequence[str]]
 
@@ -92,14 +95,23 @@ def _scenarios(results: Results, benchmark: str) -> list[str]:
 def your_gain(_results: Results) -> Lines:
     steps_s = (0.5, 2, 8)
     yield "Link", "Trained parameters", *(f"A step of {step_s:g} s" for step_s in steps_s)
-    for label, link, bits in (
-        ("1 Gbit/s", LAN, 32),
-        ("100 Mbit/s", INTERNET, 32),
-        ("100 Mbit/s, `--codec auto` (inexact)", INTERNET, FEWEST_BITS),
+    for label, link, gain_of in (
+        ("1 Gbit/s", LAN, functools.partial(estimated_gain, bits=32)),
+        ("100 Mbit/s", INTERNET, functools.partial(estimated_gain, bits=32)),
+        ("100 Mbit/s, `--preset auto` (inexact)", INTERNET, _gain_with_preset),
+        ("20 Mbit/s, `--preset auto` (inexact)", SLOW_INTERNET, _gain_with_preset),
     ):
         for millions in (5, 20, 100):
-            gains = [estimated_gain(step_s, millions * 1e6, bits, link) for step_s in steps_s]
+            gains = [gain_of(step_s, millions * 1e6, link=link) for step_s in steps_s]
             yield label, f"{millions} M", *(f"{gain:.1f}×" if gain >= 1.05 else "none" for gain in gains)
+
+
+def _gain_with_preset(step_s: float, parameters: float, link: Link) -> float:
+    """Return the speed to the same loss of the better of two bits on time and a late sum."""
+    link_s_by_codec = {codec: parameters * BITS[codec] / link.bits_per_s for codec in AUTO_CODECS}
+    lateness, late_s = late_sums.mildest(step_s / 2 + LATENCIES_PER_STEP * link.latency_s, link_s_by_codec, ranks=2)
+    on_time = estimated_gain(step_s, parameters, FEWEST_BITS, link) / (1 + late_sums.extra_steps("int2"))
+    return max(on_time, step_s / late_s / (1 + late_sums.extra_steps(*lateness)))
 
 
 def gpu_pace(results: Results) -> Lines:
@@ -140,6 +152,17 @@ def compressed_quality(results: Results) -> Lines:
     for task in dict.fromkeys(name.partition(",")[0] for name in results.names("compressed_loss")):
         rows = [results.row("compressed_loss", f"{task}, {bits}") for bits in precisions]
         yield task, *("{:.1f}% ({:.1f} to {:.1f})".format(row["ratio"], *row["spread"]) for row in rows)
+
+
+def late_quality(results: Results) -> Lines:
+    intervals = 2, 4, 16
+    yield "Task", *(f"Every {interval} steps: lost, further steps" for interval in intervals)
+    for task in dict.fromkeys(name.partition(",")[0] for name in results.names("late_loss")):
+        cells = []
+        for interval in intervals:
+            lost, steps = (results.row("late_loss", f"{task}, every {interval} steps: {x}") for x in ("lost", "steps"))
+            cells.append(f"{lost['ratio']:.1f}%, {steps['ratio'] - 1:+.0%}")
+        yield task, *cells
 
 
 def whole_jobs(results: Results) -> Lines:
@@ -244,6 +267,7 @@ TABLES = {
         other_loops,
         compressed_speed,
         compressed_quality,
+        late_quality,
         torchrun_programs,
         whole_jobs,
         step_times,

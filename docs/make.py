@@ -286,7 +286,7 @@ def combinations_page() -> Iterator[str]:
         "with Trainer, accelerate and Lightning."
     )
     yield (
-        '"auto" is `preset="auto"`, which takes local steps when it finds them faster. A federation has '
+        '"auto" is `preset="auto"`, which hides a slow link. A federation has '
         "[settings of its own](federated-settings.md): its sites always take local steps, and may come and go."
     )
     yield "## Backends"

@@ -188,8 +188,8 @@ class Job:
     batch_size: int = 0
     """Overrides the batch size of each worker's prepared DataLoader; 0 keeps the script's."""
     autotune: bool = False
-    """Measure step time and bandwidth during the run, and choose the interval, compression and overlap from them.
-    `preset = "auto"` sets it."""
+    """Time the steps and the link during the run, and take the mildest measure that hides the link. `preset = "auto"`
+    sets it."""
     patch_torch: bool = True
     """Whether a worker patches PyTorch, so that plain clipping, saving and schedulers act as in one process. Without
     patches, use the explicit calls that docs/reference/patches.md lists."""

@@ -28,7 +28,7 @@ TARGET_INTERVAL = 4
 def late_loss(long: bool = False) -> Iterator[Row]:
     """The share of the improvement in held-out loss that `--preset auto` loses, and the steps that it adds.
 
-    It takes about 45 minutes on one core.
+    It takes about 40 minutes on one core.
     """
     keep_freed_memory()
     threads = torch.get_num_threads()

@@ -1,6 +1,7 @@
 """Run one scenario of the `paced` benchmarks, and print every step's time and paceline's output.
 
-`all_weights` and the scenarios whose names end in `mbit` run paceline with `--codec auto`.
+`all_weights` and the scenarios whose names end in `mbit` run paceline with `--codec auto`, and those that end in
+`auto` with `--preset auto`.
 """
 
 import argparse

@@ -48,6 +48,11 @@ def paced_compressed(long: bool = False) -> Iterator[Row]:
     return _run_scenarios(jobs.COMPRESSED_SCENARIOS, long)
 
 
+def paced_preset(long: bool = False) -> Iterator[Row]:
+    """The jobs of `paced` with `--preset auto`, mostly at 20 Mbit/s, against one process. It takes about 40 minutes."""
+    return _run_scenarios(jobs.PRESET_SCENARIOS, long)
+
+
 def paced_ddp(long: bool = False) -> Iterator[Row]:
     """Two jobs of `paced` in Trainer's own distributed mode: `paceline run --ddp` against Gloo and one process.
 

@@ -48,7 +48,7 @@ def run(
     --listen HOST:PORT  Let other machines join with `paceline join`.
     --offer-project     Let them fetch this folder.
     --devices N         Use so many of this machine's GPUs, or all.
-    --codec auto        Compress the gradients if the link is slow.
+    --preset auto       Hide a slow link, which changes the result slightly.
     --name NAME         Keep the run in runs/NAME.
     --resume runs/NAME  Continue a run from its newest checkpoint.
     --detach            Continue in the background.

@@ -28,8 +28,8 @@ NOT_PRIVATE = " It does not keep data private (see docs/security.md); use `pacel
 PRESETS = {
     "auto": Preset(
         "-",
-        "Times the workers and the link, and gives faster workers larger batches. Stays synchronous if the link "
-        "allows, and otherwise takes local steps with a compressed exchange that overlaps compute.",
+        "Times the steps and the link. Stays exact if the link allows, and otherwise compresses, and exchanges behind "
+        "the next steps. Workers also get batches by their speed.",
         {"autotune": True},
     ),
     "sync-sgd": Preset(

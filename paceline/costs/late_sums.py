@@ -15,9 +15,9 @@ COPIES = 2.25
 EXTRA_STEPS_BY_CODEC = {"int4": 0.02, "int2": 0.04}
 """The share of further steps that a codec needs to reach the exact sum's loss. More bits need none."""
 
-LATE_EXTRA_STEPS = 0.04
-EXTRA_STEPS_PER_DOUBLING = 0.05
-"""A late sum adds the first share, and the second for each doubling of its interval. `docs/speed.md` has the study."""
+LATE_EXTRA_STEPS = 0.02
+EXTRA_STEPS_PER_DOUBLING = 0.035
+"""A late sum adds the first share, and the second for each doubling of its interval, as in two fine-tunings."""
 
 
 class Lateness(NamedTuple):
@@ -37,7 +37,7 @@ class Lateness(NamedTuple):
 
 
 INTERVALS = 1, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10, 12, 16, 20, 24, 32
-"""Longer intervals have not been studied."""
+"""The study in `docs/speed.md` ends at 16 steps, and its trend is not trusted much further."""
 
 
 def choices(ranks: int) -> list[Lateness]:
@@ -50,7 +50,7 @@ def extra_steps(codec: str, interval: float = 0) -> float:
     """Return the share of further steps that a sum needs to reach the exact one's loss. One on time has no interval.
 
     >>> extra_steps("none"), extra_steps("int2"), round(extra_steps("int2", 4), 2)
-    (0.0, 0.04, 0.18)
+    (0.0, 0.04, 0.13)
     """
     late = LATE_EXTRA_STEPS + EXTRA_STEPS_PER_DOUBLING * math.log2(interval) if interval else 0.0
     return EXTRA_STEPS_BY_CODEC.get(codec, 0.0) + late

@@ -44,6 +44,11 @@ class MachinesModel(SplitModel):
         self._check_no_edit_is_pending()
         (self.adaptive or self.shared).finish_gradients()
 
+    def replace_optimizers(self, optimizers: Sequence[Optimizer]) -> None:
+        if self.compression is not None:
+            self.compression.begin_phase(optimizers)
+        super().replace_optimizers(optimizers)
+
     @property
     def pipeline(self) -> Pipeline | None:
         runner = self.shared.runner if self.adaptive is None else self.adaptive.arrangement.runner

@@ -117,6 +117,10 @@ class MachinesStepper(SplitStepper):
             self._review_stages(reports)
             self._review_way(reports)
 
+    def on_zero_grad(self, optimizer_index: int) -> None:
+        super().on_zero_grad(optimizer_index)
+        self.split.late.on_zero_grad()
+
     def _sum(self, optimizer_index: int) -> Inspection:
         """Complete the sum of the gradients, and inspect it."""
         # `finish_gradients` times its own sums as overhead. This block makes the inspection count as overhead too.

@@ -236,4 +236,4 @@ def test_auto_gives_up_a_codec_that_costs_more_than_it_saves():
 
 def test_the_hint_needs_a_fifth_of_a_step():
     assert not hint_line("int4", 0.81, 1.0)
-    assert "--codec auto should make it 1.6 times as fast" in hint_line("int4", 1.0, 1.6)
+    assert "--preset auto should make it 1.6 times as fast" in hint_line("int4", 1.0, 1.6)

@@ -67,7 +67,7 @@ def test_precision_and_recompute():
         ({"recompute": -1}, "recompute = -1"),
         ({"fsdp": 2, "via": "gossip"}, "gossip.* split model"),
         ({"fsdp": 2, "via": "shared"}, "shared.* split model"),
-        ({"machines": 2, "preset": "auto"}, "auto.* machines"),
+        ({"machines": 2, "workers": 2, "preset": "auto"}, "auto.* machines"),
     ],
 )
 def test_invalid_settings(settings, message):

@@ -230,15 +230,6 @@ def test_a_follower_computes_alone_if_only_it_has_the_memory():
     assert best(480, [2, 2], memory=[MB, 64 * GB]).way.ranks == (1,)
 
 
-def test_settings_that_change_the_result_are_only_mentioned():
-    def hints(*args):
-        return " ".join(report.hints(profile(*args), best(*args), [0, 1]))
-
-    assert not hints(0.6, [2, 2])
-    assert "--workers 2 --preset auto" in hints(48, [0.2, 0.2])
-    assert not hints(0.6, [0.001, 0.001])
-
-
 SUM_SHARES = {"none": 1.0, "int16": 0.5, "int8": 0.254, "int4": 0.141, "int2": 0.07}
 
 
@@ -255,13 +246,37 @@ def test_auto_weighs_the_bits_of_a_sum_against_a_pipeline(trained_mb, bits_per_s
     assert (chosen.way.kind, chosen.codec) == (kind, codec)
 
 
+@pytest.mark.parametrize(
+    ("trained_mb", "bits_per_s", "kind", "is_late"),
+    [(10, 100e6, "turns", False), (200, 100e6, "turns", False), (200, 5e6, "turns", True), (4000, 1e6, "alone", False)],
+)
+def test_the_preset_is_late_only_if_bits_cannot_hide_the_link_and_two_machines_gain(
+    trained_mb, bits_per_s, kind, is_late
+):
+    found = accumulated(trained_mb, [2, 2], bits_per_s, sum_codec="auto", sum_shares=SUM_SHARES, may_be_late=True)
+    found.obstacles["pipeline"] = "the model has no blocks"
+    chosen = prediction.candidates(found)[0]
+    assert (chosen.way.kind, chosen.lateness is not None) == (kind, is_late)
+
+
+def test_late_sums_must_gain_more_in_speed_than_they_add_in_steps():
+    def choice(second_s):
+        found = accumulated(200, [2, second_s], 0.5e6, sum_codec="auto", sum_shares=SUM_SHARES, may_be_late=True)
+        found.obstacles["pipeline"] = "the model has no blocks"
+        by_kind = {each.way.kind: each for each in prediction.candidates(found)}
+        assert by_kind["turns"].step_s < by_kind["alone"].step_s
+        return next(iter(by_kind))
+
+    assert (choice(2), choice(12)) == ("turns", "alone")
+
+
 def test_an_exact_run_hears_of_compression_only_if_that_saves_a_fifth():
     def hint(trained_mb, **changes):
         found = accumulated(trained_mb, [2, 2], sum_shares=SUM_SHARES, obstacles={"pipeline": "none"}, **changes)
         return report.compression_hint(found, prediction.candidates(found)[0])
 
     assert not hint(30)
-    assert "--codec auto should make it 1.9 times as fast" in hint(200)
+    assert "--preset auto should make it 1.9 times as fast" in hint(200)
     assert not hint(200, sum_codec="int4")
 
 

@@ -47,11 +47,11 @@ def fit(worker=None, **args):
             scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()
+        weights = [digest_of(each.detach()) for each in model.parameters()]
         model.eval()
         with torch.no_grad():
             held_out_loss = nn.functional.mse_loss(model(held_out), held_out.roll(1, 1)).item()
         model.train()
-        weights = [digest_of(each.detach()) for each in model.parameters()]
         seen.append([held_out_loss, loss.item(), str(norm.item()), scaler.get_scale(), weights])
     if worker:
         Path(args["folder"], f"seen-{worker.process_rank}").write_text(json.dumps(seen))
@@ -89,6 +89,22 @@ def add_up(worker=None):
     return model.state_dict()
 
 
+def two_phases(worker):
+    """The second phase continues with the same optimizer, whose state has differed between the machines."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
+    adam = torch.optim.Adam(model.parameters(), 1e-3)
+    for _ in range(2):
+        model, optimizer, loader = worker.prepare(model, adam, DataLoader(torch.randn(10 * ROWS, WIDTH), ROWS))
+        for inputs in loader:
+            for x in inputs.chunk(2):
+                (model(x) - 1).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    digests = [digest_of(each.detach()) for each in model.parameters()]
+    Path(worker.args["folder"], f"seen-{worker.process_rank}").write_text(json.dumps(digests))
+
+
 def launch(function, folder, args=None, **settings):
     settings = {"machines": 2, "threads": 1, "runs": folder} | settings
     args = {"folder": str(folder)} | (args or {})
@@ -115,6 +131,12 @@ def test_the_script_sees_one_model_that_learns(tmp_path, capfd, settings):
     inputs = torch.randn(256, 32)
     before = exact[0][0]
     assert before - nn.functional.mse_loss(model(inputs), inputs.roll(1, 1)) > 0.7 * (before - exact_loss)
+
+
+def test_a_second_phase_begins_on_time_with_one_optimizer_state(tmp_path, capfd):
+    launch(two_phases, tmp_path, turns=[1, 1], **SLOW)
+    assert capfd.readouterr().err.count(LATE) >= 2
+    assert (tmp_path / "seen-0").read_text() == (tmp_path / "seen-1").read_text()
 
 
 def test_a_fast_link_stays_exact(tmp_path, capfd):

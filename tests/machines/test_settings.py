@@ -36,7 +36,7 @@ from tests.support.said import warnings_in
 REFUSED = [
     ("ddp", {"ddp": True, "command": ["train.py"]}),
     ("max_restarts", {"max_restarts": 1}),
-    ("autotune", {"autotune": True}),
+    ("autotune", {"autotune": True, "cuts": "1"}),
     ("codec", {"codec": "topk:1%"}),
     ("codec", {"codec": "int4", "cuts": "1"}),
     ("codec_down", {"codec_down": "int8"}),

@@ -25,7 +25,17 @@ def suggested(error):
 
 
 @pytest.mark.parametrize(
-    "flags", ["", "--when bsp", "--preset sync-sgd", "--micro-batches 4", "--pipeline 2", "--servers 1", "--every 1"]
+    "flags",
+    [
+        "",
+        "--preset auto",
+        "--when bsp",
+        "--preset sync-sgd",
+        "--micro-batches 4",
+        "--pipeline 2",
+        "--servers 1",
+        "--every 1",
+    ],
 )
 def test_other_settings_leave_the_run_on_two_machines(flags):
     job = job_of(flags)
@@ -49,7 +59,6 @@ def test_one_machine_has_one_batch():
     "flags",
     [
         "--when ssp:3",
-        "--preset auto",
         "--preset diloco --name 'my run' --args.lr 0.1",
         "--via gossip",
         "--via shared",

@@ -2,7 +2,7 @@
 
 `sum_compression.py` decides when the sums become late, and `sums/late_sum.py` averages the weights' changes from
 then on. This module tells it when the script trains, and when it needs all updates so far. The optimizers' states
-differ after the first such step, so only a restart returns to sums on time.
+differ after the first such step, so only a restart or a new training phase returns to sums on time.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from paceline.costs.late_sums import Lateness
 from paceline.machines.choice.ways import Way
+from paceline.model.describe import is_standard
 from paceline.model.dirty_tracking import PLAIN_DATA
 from paceline.model.tensor_bytes import Bytes
 from paceline.split.link_mesh import LinkMesh
@@ -60,6 +61,8 @@ class LateSteps:
         self._norms: Sequence[float] = ()
         self._measured: dict[int, tuple[Callable[[], Tensor | None], int]] = {}
         """By identity, the gradients of which this machine has given its part of `_norms`, and their versions."""
+        self._has_gradients = False
+        """Whether the gradients have been completed since the latest pass began."""
         self._trains_in_eval_mode = False
         self._is_latest_call_in_eval_mode = False
         shared.gradients.around_trial = self.agreed_weights
@@ -109,12 +112,24 @@ class LateSteps:
             self._follow_shares()
             return
         earlier = self._sum
-        earlier.weights.show_agreed()
-        self._sum = None
-        self._total.own_terms = None
+        self._end()
         if self._mesh.size > 1:
             self.use(earlier.lateness)
             self._include(sorted(earlier.weights.keys))
+
+    def begin_phase(self, optimizers: Sequence[Optimizer]) -> None:
+        """Take a later training phase's optimizers. If their states are equal on all machines, sum on time again."""
+        self.catch_up(is_needed=True)
+        self._is_linear = is_linear(optimizers)
+        # The end of a phase has given a standard optimizer the first machine's state.
+        if all(is_standard(each) or not each.state for each in optimizers):
+            self._end()
+
+    def _end(self) -> None:
+        if self._sum is not None:
+            self._sum.weights.show_agreed()
+        self._sum = None
+        self._total.own_terms = None
 
     def _include(self, indices: Iterable[int]) -> None:
         assert self._sum is not None
@@ -130,6 +145,7 @@ class LateSteps:
     def _on_gradients(self, gradients: Mapping[int, Tensor], norms: Sequence[float]) -> None:
         """A weight without a term, such as a head that every machine computes whole, stays equal by itself."""
         self._include(gradients)
+        self._has_gradients = True
         self._norms = norms
         self._measured = {id(each): (weakref.ref(each), version_or_zero(each)) for each in gradients.values()}
 
@@ -150,6 +166,7 @@ class LateSteps:
 
     def before_pass(self) -> None:
         """Show this machine's own weights, because it trains."""
+        self._has_gradients = False
         if self._sum is not None and not self._sum.weights.are_shown:
             with self._shared.gradients.overhead():
                 self._sum.weights.show_own()
@@ -164,8 +181,18 @@ class LateSteps:
         if trains and (self._trains_in_eval_mode or not is_in_eval_mode):
             self.before_pass()
             return
-        may_be_evaluation = is_in_eval_mode and self._sum.weights.are_shown and not self._shared.open_passes
+        may_be_evaluation = is_in_eval_mode and self._sum.weights.are_shown
         if may_be_evaluation and any(each.requires_grad for each in call.module.parameters()):
+            self._show_agreed()
+
+    def on_zero_grad(self) -> None:
+        """Show the agreed weights if the script has skipped its step."""
+        if self._has_gradients:
+            self._show_agreed()
+
+    def _show_agreed(self) -> None:
+        """A backward pass must find the weights of its forward pass."""
+        if self._sum is not None and self._sum.weights.are_shown and not self._shared.open_passes:
             self._shared.gradients.drain()
             self._sum.weights.show_agreed()
 
@@ -194,6 +221,7 @@ class LateSteps:
 
     def catch_up(self, is_needed: bool) -> None:
         """Bring all updates so far into the agreed weights. See `LateSum.catch_up`."""
+        self._show_agreed()
         if self._sum is not None and self._sum.is_behind:
             self._shared.gradients.drain()
             with self._shared.audit_budget.outside_the_step():

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from paceline.codecs import sums
 from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
@@ -109,6 +110,13 @@ class SumCompression:
         """Take the `get_scale` of the script's GradScaler, whose gradients are still scaled when they are summed."""
         if not self._compression.is_exact:
             self._compression.residuals.follow_loss_scale(read)
+
+    def begin_phase(self, optimizers: Sequence[Optimizer]) -> None:
+        """Take the optimizers of a later training phase, for which the sums may be on time again."""
+        was_late = self._late.lateness is not None
+        self._late.begin_phase(optimizers)
+        if was_late and self._late.lateness is None:
+            self._use(self._auto.codec)
 
     # Choosing the bits ------------------------------------------------------------------------------------------------
 
