@@ -185,7 +185,7 @@ TASKS = {
         held_out=HELD_OUT_DIGITS * HELD_OUT_COPIES,
         rows=32,
         steps=300,
-        rates=(0.1, 0.2, 0.4),
+        rates=(0.1, 0.2, 0.4, 0.8),
         uses_sgd=True,
     ),
 }

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paceline.codecs import sums
+from paceline.costs import late_sums
 from paceline.costs.codecs import AUTO_CODECS, BITS, most_bits
 from paceline.job import Job
 from paceline.machines.choice.late_steps import LateSteps
@@ -66,6 +67,7 @@ class SumCompression:
         self.rule_out: Callable[[dict[str, str]], object] = lambda _: None
         self.on_late: Callable[[], object] = lambda: None
         self._late = late
+        self._predicted: late_sums.Lateness | None = None
         self._may_be_late = job.autotune
         self._shared = shared
         self._mesh = shared.mesh
@@ -166,6 +168,9 @@ class SumCompression:
                 if self._mesh.is_leader:
                     logger.info(on_time_line(KEPT_WEIGHTS))
                 return False
+            # The first steps are slowed by one-off work, so they make a short interval seem enough.
+            if self._predicted is not None and self._auto.steps <= EARLY_STEPS + 1:
+                lateness = max(lateness, self._predicted, key=late_sums.choices(self._mesh.size).index)
             self._compression.use("none")  # That frees its residuals.
             self._auto.switch(lateness.codec)
             self.on_late()
@@ -179,6 +184,7 @@ class SumCompression:
         """Skip the exact first sum if the machines have measured already that it would take many steps' time."""
         if not self._is_automatic or self._late.lateness is not None:
             return
+        self._predicted = chosen.lateness
         self._may_compress = chosen.may_compress
         if not chosen.may_compress:
             self._use("none")
