@@ -63,11 +63,11 @@ def fine_tune(task: Task, codec: str, seed: int, steps: int = STEPS) -> Losses:
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: _rate_factor(step, steps))
     senders = [Sender(codec) for _ in range(MACHINES)]
 
-    before = _held_out_loss(model, examples, held_out)
+    before = held_out_loss(model, examples, held_out)
     model.train()
     for batch in batches:
         for sender, rows in zip(senders, batch, strict=True):
-            gradients = torch.autograd.grad(_loss(model, examples, rows) / MACHINES, parameters)
+            gradients = torch.autograd.grad(loss_of(model, examples, rows) / MACHINES, parameters)
             for index, parameter in enumerate(parameters):
                 term = sender.transmit(index, gradients[index])
                 parameter.grad = term if parameter.grad is None else parameter.grad.add_(term)
@@ -75,7 +75,7 @@ def fine_tune(task: Task, codec: str, seed: int, steps: int = STEPS) -> Losses:
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
-    return Losses(before, _held_out_loss(model, examples, held_out))
+    return Losses(before, held_out_loss(model, examples, held_out))
 
 
 def _batches(training: Tensor, steps: int, rows: int) -> Tensor:
@@ -92,13 +92,13 @@ def _rate_factor(step: int, steps: int) -> float:
     return (steps - step) / max(1, steps - WARMUP_STEPS)
 
 
-def _loss(model: nn.Module, examples: Examples, rows: Tensor) -> Tensor:
+def loss_of(model: nn.Module, examples: Examples, rows: Tensor) -> Tensor:
     loss: Tensor = model(**{name: values[rows] for name, values in examples.items()}).loss
     return loss
 
 
 @torch.no_grad()
-def _held_out_loss(model: nn.Module, examples: Examples, held_out: Tensor) -> float:
+def held_out_loss(model: nn.Module, examples: Examples, held_out: Tensor, rows_at_once: int = EVALUATION_ROWS) -> float:
     model.eval()
-    total = sum(_loss(model, examples, rows).item() * len(rows) for rows in held_out.split(EVALUATION_ROWS))
+    total = sum(loss_of(model, examples, rows).item() * len(rows) for rows in held_out.split(rows_at_once))
     return total / len(held_out)

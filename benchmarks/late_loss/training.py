@@ -10,8 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from benchmarks.compressed_loss.tasks import Examples
-from benchmarks.compressed_loss.training import MACHINES, MAX_GRADIENT_NORM, Losses
+from benchmarks.compressed_loss.training import MACHINES, MAX_GRADIENT_NORM, Losses, held_out_loss, loss_of
 from benchmarks.late_loss.tasks import Task
 from paceline.costs.late_sums import Lateness
 from paceline.model.tensor_bytes import Bytes
@@ -124,17 +123,17 @@ def train(task: Task, run: Run) -> Losses:
     orders = [torch.randperm(len(training), generator=generator) for _ in range(math.ceil(needed / len(training)))]
     batches = training[torch.cat(orders)[:needed]].view(run.steps, MACHINES, task.rows)
 
-    before = _held_out_loss(model, examples, held_out)
+    before = held_out_loss(model, examples, held_out, EVALUATION_ROWS)
     model.train()
     for step, batch in enumerate(batches):
 
         def gradients_of(machine: int, batch: Tensor = batch) -> Sequence[Tensor]:
-            loss = _loss(model, examples, batch[machine])
+            loss = loss_of(model, examples, batch[machine])
             return torch.autograd.grad(loss, parameters, materialize_grads=True)
 
         method.step(gradients_of, run.rate * _rate_factor(step, run.steps))
     method.finish()
-    return Losses(before, _held_out_loss(model, examples, held_out))
+    return Losses(before, held_out_loss(model, examples, held_out, EVALUATION_ROWS))
 
 
 def _optimizer(task: Task, weights: Sequence[Tensor]) -> Optimizer:
@@ -157,15 +156,3 @@ def _rate_factor(step: int, steps: int) -> float:
     """Rise linearly during the warm-up, and then fall linearly to 0."""
     warmup_steps = max(1, round(WARMUP_SHARE * steps))
     return (step + 1) / warmup_steps if step < warmup_steps else (steps - step) / (steps - warmup_steps)
-
-
-def _loss(model: nn.Module, examples: Examples, rows: Tensor) -> Tensor:
-    loss: Tensor = model(**{name: values[rows] for name, values in examples.items()}).loss
-    return loss
-
-
-@torch.no_grad()
-def _held_out_loss(model: nn.Module, examples: Examples, held_out: Tensor) -> float:
-    model.eval()
-    total = sum(_loss(model, examples, rows).item() * len(rows) for rows in held_out.split(EVALUATION_ROWS))
-    return total / len(held_out)
