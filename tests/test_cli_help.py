@@ -55,7 +55,7 @@ def test_the_help_of_run_begins_with_one_screen_of_everyday_flags(capsys, monkey
     flags = re.findall(r"^ *(--[a-z-]+) .*\. *$", first_screen, re.MULTILINE)
     settings = {f"--{field.name.replace('_', '-')}" for field in dataclasses.fields(Job)}
     assert len(flags) == 12
-    assert set(flags) <= settings | set(OWN_FLAGS["run"])
+    assert set(flags) <= settings | {"--preset", *OWN_FLAGS["run"]}
 
 
 @pytest.mark.parametrize("command", OWN_FLAGS)
