@@ -24,6 +24,7 @@ BENCHMARKS = {
     "paced_ssh": "paced.comparison",
     "compressed_loss": "compressed_loss.comparison",
     "preset_commands": "preset_commands.comparison",
+    "preset_rivals": "preset_commands.comparison",
     "late_loss": "late_loss.comparison",
     "whole_lora": "pooled.whole_jobs",
     "whole_full": "pooled.whole_jobs",

@@ -165,6 +165,14 @@ def late_quality(results: Results) -> Lines:
         yield task, *cells
 
 
+def late_speed(results: Results) -> Lines:
+    yield "One step of", "One process takes", "paceline against one process", "Outside the steps: paceline, one process"
+    for scenario in _scenarios(results, "paced_preset"):
+        row = results.row("paced_preset", f"{scenario}, a step: {PLAIN} / paceline")
+        outside_s = results.row("paced_preset", f"{scenario}, outside the steps: paceline / {PLAIN}")["medians"]
+        yield scenario, duration(row["medians"][PLAIN]), _ratio(row, 2), ", ".join(map(duration, outside_s.values()))
+
+
 def whole_jobs(results: Results) -> Lines:
     yield "Job", "One process takes", "paceline", "DDP", "The host's limit"
     for benchmark, label in WHOLE_JOBS.items():
@@ -192,10 +200,11 @@ def other_recipes(results: Results) -> Lines:
 
 def slow_links(results: Results) -> Lines:
     yield "Alternative", "It takes", "paceline's speed against it"
-    for name in results.names("preset_commands"):
-        row = results.row("preset_commands", name)
-        [side] = row["medians"].keys() - {"paceline"}
-        yield side, duration(row["medians"][side]), _ratio(row, 2)
+    for benchmark in "preset_commands", "preset_rivals":
+        for name in results.names(benchmark):
+            row = results.row(benchmark, name)
+            [side] = row["medians"].keys() - {"paceline"}
+            yield side, duration(row["medians"][side]), _ratio(row, 2)
 
 
 def stragglers(results: Results) -> Lines:
@@ -269,6 +278,7 @@ TABLES = {
         compressed_speed,
         compressed_quality,
         late_quality,
+        late_speed,
         torchrun_programs,
         whole_jobs,
         step_times,

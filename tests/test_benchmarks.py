@@ -172,7 +172,8 @@ def test_each_side_of_the_preset_competes_with_its_fastest_run_that_reaches_the_
         loss = 1.0 if steps >= needed.get(side, 0) else 2.0
         return preset_commands.Result(side, steps, steps * step_s.get(side, 1.0), loss, "")
 
-    plain, powersgd, local = preset_commands.compare(run, first_loss=3.0, rival_seeds=[0])
+    [plain] = preset_commands.against_one_process(run, first_loss=3.0)
+    powersgd, local = preset_commands.against_rivals(run, first_loss=3.0, seeds=[0])
     assert [each["ratio"] for each in (plain, powersgd, local)] == pytest.approx([2, 96 / 88, 48 / 88], rel=1e-3)
     assert ["lower bound" in each["how"] for each in (powersgd, local)] == [True, False]
 

@@ -49,7 +49,7 @@ def paced_compressed(long: bool = False) -> Iterator[Row]:
 
 
 def paced_preset(long: bool = False) -> Iterator[Row]:
-    """The jobs of `paced` with `--preset auto`, mostly at 20 Mbit/s, against one process. It takes about 40 minutes."""
+    """The jobs of `paced` with `--preset auto`, mostly at 20 Mbit/s, against one process. It takes about 45 minutes."""
     return _run_scenarios(jobs.PRESET_SCENARIOS, long)
 
 

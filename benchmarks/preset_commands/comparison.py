@@ -57,38 +57,58 @@ Measure = Callable[[str, int, int], Result]
 
 
 def preset_commands(long: bool = False) -> Iterator[Row]:
-    """A LoRA fine-tuning through `--hosts` at 5 Mbit/s, against one process. It takes about 35 minutes.
+    """A LoRA fine-tuning through `--hosts` at 5 Mbit/s, against one process. It takes about 35 minutes."""
+    return against_one_process(measure, _first_loss())
 
-    With `--long`, PowerSGD and post-local SGD train the first seed too.
+
+def preset_rivals(long: bool = False) -> Iterator[Row]:
+    """The job of `preset_commands`, against PowerSGD and post-local SGD. It takes about 30 minutes.
+
+    It trains one seed, and three with `--long`.
     """
-    if reason := ssh_server.why_unavailable():
-        raise Unavailable(reason)
-    return compare(measure, _loss_of(None), SEEDS[:1] if long else ())
+    return against_rivals(measure, _first_loss(), SEEDS if long else SEEDS[:1])
 
 
-def compare(run: Measure, first_loss: float, rival_seeds: Sequence[int]) -> Iterator[Row]:
-    """Yield the rows. `first_loss` is that of the pretrained model."""
-    goals = {}
-    alone = []
-    ours = []
-    for seed in SEEDS:
-        alone.append(run(PLAIN, STEPS, seed))
-        goals[seed] = alone[-1].loss + TOLERANCE * (first_loss - alone[-1].loss)
-        ours.append(_attempts(run, PRESET, seed, goals[seed])[-1])
-        if ours[-1].loss > goals[seed]:
-            raise Unavailable(f"The preset has not reached a loss of {goals[seed]:.4f}: {ours[-1]}")
-    job = f"{LINK}, and one thread for each process; the loss begins at {first_loss:.4f}"
-    yield _speedup(PLAIN, alone, ours, 1.4, [job, *map(str, alone + ours)])
-    for name, settings in RIVALS.items() if rival_seeds else ():
+def against_one_process(run: Measure, first_loss: float) -> Iterator[Row]:
+    """Yield one row. `first_loss` is that of the pretrained model."""
+    alone, ours, _ = zip(*(_baselines(run, seed, first_loss) for seed in SEEDS), strict=True)
+    yield _speedup(PLAIN, alone, ours, 1.4, [_job(first_loss), *map(str, alone + ours)])
+
+
+def against_rivals(run: Measure, first_loss: float, seeds: Sequence[int]) -> Iterator[Row]:
+    """Yield a row for each of the `RIVALS`."""
+    alone, ours, goals = zip(*(_baselines(run, seed, first_loss) for seed in seeds), strict=True)
+    for name, settings in RIVALS.items():
         best = []
-        facts = [job]
-        for seed in rival_seeds:
-            tried = [_attempts(run, each, seed, goals[seed], ours[seed].seconds) for each in settings]
+        facts = [_job(first_loss), *map(str, alone + ours)]
+        for seed, goal, own in zip(seeds, goals, ours, strict=True):
+            tried = [_attempts(run, each, seed, goal, own.seconds) for each in settings]
             best.append(min((each[-1] for each in tried), key=lambda result: result.seconds))
             facts += [str(result) for each in tried for result in each]
-            if best[-1].loss > goals[seed]:
-                facts.append(f"the fastest has not reached {goals[seed]:.4f} yet, so the ratio is a lower bound")
-        yield _speedup(name, best, [ours[seed] for seed in rival_seeds], 1.0, facts)
+            if best[-1].loss > goal:
+                facts.append(f"the fastest has not reached {goal:.4f} yet, so the ratio is a lower bound")
+        yield _speedup(name, best, ours, 1.0, facts)
+
+
+def _job(first_loss: float) -> str:
+    return f"{LINK}, and one thread for each process; the loss begins at {first_loss:.4f}"
+
+
+def _first_loss() -> float:
+    """Return the pretrained model's held-out loss, if this host can run the commands."""
+    if reason := ssh_server.why_unavailable():
+        raise Unavailable(reason)
+    return _loss_of(None)
+
+
+def _baselines(run: Measure, seed: int, first_loss: float) -> tuple[Result, Result, float]:
+    """Return one process's run, paceline's first run that reaches its loss, and the loss that counts as reaching it."""
+    alone = run(PLAIN, STEPS, seed)
+    goal = alone.loss + TOLERANCE * (first_loss - alone.loss)
+    ours = _attempts(run, PRESET, seed, goal)[-1]
+    if ours.loss > goal:
+        raise Unavailable(f"The preset has not reached a loss of {goal:.4f}: {ours}")
+    return alone, ours, goal
 
 
 def _attempts(run: Measure, side: str, seed: int, goal: float, limit_s: float = LIMIT_S) -> list[Result]:
