@@ -8,13 +8,14 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from paceline.costs.late_sums import Lateness
 from paceline.machines.choice import kinds, measurement, prediction, real_steps, speed, step_watch
 from paceline.machines.choice.kinds.divided import WHOLE_EVALUATIONS
 from paceline.machines.choice.kinds.table import KINDS, find_kinds
 from paceline.machines.choice.real_steps import PassTime
 from paceline.machines.choice.step_clock import StepClock
 from paceline.machines.choice.step_watch import StepTimes
-from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Way
+from paceline.machines.choice.ways import DIVIDED_ROWS, STAGES, WHOLE_PASSES, Prediction, Way
 from tests.machines import new_kind
 from tests.machines.choosing import on_machines
 from tests.machines.test_choice import MB, SUM_SHARES, accumulated, profile
@@ -47,6 +48,22 @@ def test_permission_to_compress_does_not_skip_the_trials_of_a_pipeline():
         return real_steps.can_start(accumulated(540, [1, 1], 1e9, sum_codec=codec, sum_shares=SUM_SHARES))
 
     assert [can_start(each) for each in ("none", "auto", "int4")] == [False, False, True]
+
+
+def test_the_preset_starts_on_a_slow_link_with_a_step_that_needs_neither_trials_nor_a_sum():
+    preset = {"sum_codec": "auto", "sum_shares": SUM_SHARES, "may_be_late": True, "is_library_loss": True}
+    slow, fast = (accumulated(mb, [1, 1], 1e9, **preset) for mb in (540, 5))
+    assert real_steps.can_start(slow)
+    assert real_steps.first_turns(slow) is None
+    assert real_steps.first_turns(fast) == TURNS
+
+
+def test_a_pipeline_gets_its_trials_if_it_would_learn_sooner_than_a_late_sum():
+    pipeline = Prediction(Way("pipeline", (0, 1), cuts=(2,)), 1.1, [], [], 0.1)
+    on_time = Prediction(TURNS, 1.2, [], [], 0.1)
+    late = replace(on_time, step_s=1.0, lateness=Lateness("int2", 4), step_factor=1.2)
+    assert real_steps.worth_trials([pipeline, on_time]) == [on_time]
+    assert real_steps.worth_trials([pipeline, late]) == [pipeline, late]
 
 
 def test_a_divided_batch_whose_halves_take_as_long_as_the_whole_is_left():

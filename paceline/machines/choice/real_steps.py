@@ -32,11 +32,17 @@ class PassTime(NamedTuple):
 
 
 def can_start(outline: Profile) -> bool:
-    """Return whether the first steps are cheap while every machine holds the whole model."""
+    """Return whether the first steps are cheap while every machine holds the whole model.
+
+    A late sum hides a slow link, so a pipeline is then no more likely to win than on a fast one.
+    """
+    return (outline.may_be_late or _is_first_sum_short(outline)) and not outline.has_other_models
+
+
+def _is_first_sum_short(outline: Profile) -> bool:
     # "auto" has no share, because its first sums would be exact. It thus starts as a run without a codec does.
     sent_bytes = outline.total("trained_bytes") * outline.sum_shares.get(outline.sum_codec, 1.0)
-    sum_s = 8 * sent_bytes / min(each.bits_per_s for each in outline.machines)
-    return sum_s <= MAX_SUM_S and not outline.has_other_models
+    return 8 * sent_bytes / min(each.bits_per_s for each in outline.machines) <= MAX_SUM_S
 
 
 def first_turns(outline: Profile) -> Way | None:
@@ -44,6 +50,8 @@ def first_turns(outline: Profile) -> Way | None:
     size = len(outline.machines)
     each, rest = divmod(round(outline.passes_per_sum), size)
     if not each or not outline.is_library_loss or WHOLE_PASSES in outline.obstacles:
+        return None
+    if not _is_first_sum_short(outline):  # Whole steps need no sum, and their times tell how to compress the first.
         return None
     return Way("turns", tuple(range(size)), tuple(each + (rank < rest) for rank in range(size)))
 
@@ -75,9 +83,16 @@ def _used_machines(profile: Profile) -> int:
 
 def worth_trials(ranked: list[Prediction]) -> list[Prediction]:
     """Leave out of an outline's ranking the pipelines that promise too little for the steps that their trials take."""
-    others_s = [each.step_s for each in ranked if each.load <= MARGINS[0] and not KINDS[each.way.kind].has_stages]
-    limit_s = (1 - MIN_PIPELINE_GAIN) * min(others_s, default=math.inf)
+    others = [each for each in ranked if each.load <= MARGINS[0] and not KINDS[each.way.kind].has_stages]
+    limit_s = min(map(_step_to_beat_s, others), default=math.inf)
     return [each for each in ranked if each.step_s < limit_s or not KINDS[each.way.kind].has_stages]
+
+
+def _step_to_beat_s(other: Prediction) -> float:
+    """A late sum costs further steps and changes the result, so any gain over it is worth a pipeline's trials."""
+    if other.lateness is not None:
+        return other.step_s * other.step_factor
+    return (1 - MIN_PIPELINE_GAIN) * other.step_s
 
 
 def add_trials(outline: Profile, tried: Profile) -> None:
