@@ -11,6 +11,7 @@ from paceline.protocol import messages as m
 from paceline.protocol.actions import CommitCheckpoint, EndRun, LogEvent
 from paceline.protocol.coordinator.checkpoints import AutomaticInterval, CheckpointTracker
 from paceline.protocol.coordinator.coordinator import Coordinator
+from paceline.protocol.coordinator.shutdown import CHECKPOINT_WAIT_S
 from paceline.protocol.coordinator.state import RunState
 from paceline.protocol.membership.admission import Admission
 from tests.protocol.test_several_optimizers import SGD, sent
@@ -78,6 +79,17 @@ def test_a_checkpoint_is_postponed_while_the_previous_one_is_written():
     for member in None, 0:
         run.say(member, m.CheckpointSaved(0))
     assert [len(sent(run.step(1.0), m.CheckpointDue)) for _ in range(2)] == [1, 0]
+
+
+def test_a_run_waits_only_for_a_while_for_the_checkpoint_that_its_server_is_writing():
+    run = Served()
+    while not sent(run.step(1.0), m.CheckpointDue):
+        pass
+    for message in m.StateCaptured(0), m.CheckpointSaved(0), m.Finished(False), m.WeightsSaved():
+        run.say(0, message)
+    run.coordinator.tick(run.now_s + CHECKPOINT_WAIT_S - 1)
+    assert run.state.phase == "saving"
+    assert EndRun() in run.coordinator.tick(run.now_s + CHECKPOINT_WAIT_S)
 
 
 def test_cheap_checkpoints_come_once_a_minute():

@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import threading
 
 import pytest
 import torch
@@ -9,7 +10,9 @@ from safetensors.torch import load_file
 
 import paceline
 from paceline.errors import TrainError
+from paceline.protocol.coordinator.shutdown import Shutdown
 from paceline.run.launcher.threads import launch_threads
+from paceline.run.server.shard_driver import ShardDriver
 from paceline.store import resume_undo
 from paceline.store.export import export
 from paceline.store.run import make_or_reopen
@@ -45,6 +48,22 @@ def test_a_failed_resume_changes_nothing(finished, fails_at):
     with pytest.raises(TrainError):
         launch_threads(train, resume=finished, save_every=1, keep=1, args={"fails_at": fails_at, "steps": 20})
     assert contents(finished) == before
+
+
+def test_a_run_that_ends_before_its_server_has_written_a_checkpoint_can_be_resumed(tmp_path, monkeypatch):
+    weights_saved = threading.Event()
+    on_weights_saved = Shutdown.on_weights_saved
+    save = ShardDriver._save
+
+    def release_the_disk(*arguments):
+        actions = on_weights_saved(*arguments)
+        weights_saved.set()
+        return actions
+
+    monkeypatch.setattr(Shutdown, "on_weights_saved", release_the_disk)
+    monkeypatch.setattr(ShardDriver, "_save", lambda *arguments: weights_saved.wait(60) and save(*arguments))
+    folder = launch_threads(train, workers=1, save_every=5, runs=tmp_path).folder
+    assert launch_threads(train, resume=folder, args={"steps": 12}).weights()["weight"] == 12
 
 
 def test_a_resume_that_got_further_keeps_its_work(finished):

@@ -334,6 +334,12 @@ class CheckpointTracker:
         return self.committing is not None
 
     @property
+    def is_finishing(self) -> bool:
+        """Whether a checkpoint is under way that needs only the servers. A final one would suspend the run instead."""
+        awaits_servers = self.saving is not None and all(role == "server" for role, _ in self.missing)
+        return self.last is None and (awaits_servers or self.is_committing)
+
+    @property
     def is_recent(self) -> bool:
         """Whether training ended soon after the last commit. Its few later updates are then worth less than the exact
         resume that a checkpoint without the workers' state would give up."""

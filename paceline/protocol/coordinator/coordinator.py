@@ -83,7 +83,7 @@ class Coordinator:
 
     def tick(self, now_s: float) -> list[Action]:
         """Check leases and timeouts. The driver must call this several times per lease."""
-        out = self.completion.advance(now_s)
+        out = self.completion.advance(now_s) + self.shutdown.end_if_saved(now_s)
         if self.run.phase == "ended":
             return out
         out += self.departures.expire_leases(now_s) + self.departures.expire_absent(now_s)
@@ -101,7 +101,7 @@ class Coordinator:
 
     def checkpoint_event(self, event: CheckpointEvent, now_s: float) -> list[Action]:
         """Handle news from the run folder, the machines' disks or a mirror, even after the run has ended."""
-        return self.completion.handle(event, now_s)
+        return self.completion.handle(event, now_s) + self.shutdown.end_if_saved(now_s)
 
     def order_machines(self, holdings: Holdings) -> list[int] | None:
         """Return which machine takes each rank of the resumed checkpoint, or None if one of its stages is nowhere."""
@@ -170,7 +170,7 @@ class Coordinator:
                 case _ if role == "worker":
                     return self._from_worker(index, incarnation, message, now_s)
                 case _:
-                    return self._from_shard(index, message)
+                    return self._from_shard(index, message, now_s)
         except PacelineError as error:
             # A worker's failure to write the final checkpoint is that of the whole run.
             if role == "worker" and run.is_optional(index) and not isinstance(message, m.CheckpointSaved):
@@ -212,7 +212,7 @@ class Coordinator:
             case m.EndPhase():
                 return self.training_phases.on_end(rank, message)
             case m.WeightsSaved() if rank == self.shutdown.saver:
-                return self.shutdown.on_weights_saved(rank, incarnation)
+                return self.shutdown.on_weights_saved(rank, incarnation, now_s)
             case m.Gather() if run.phase == "running" and rank not in run.registered:
                 return [SendTo(("worker", rank), m.Gathered({}))]
             case m.Gather() if message.order and run.training is not None:
@@ -231,7 +231,7 @@ class Coordinator:
                 return out + run.complete_gather() if in_step else out
         return []
 
-    def _from_shard(self, index: int, message: m.Message) -> list[Action]:
+    def _from_shard(self, index: int, message: m.Message, now_s: float) -> list[Action]:
         phase = self.run.phase
         training = self.run.training
         match message:
@@ -248,5 +248,5 @@ class Coordinator:
             case m.SnapshotTaken() if training is not None:
                 return training.backend.snapshot_taken() + training.end_turn()
             case m.TablesSaved():
-                return self.shutdown.on_tables_saved(index)
+                return self.shutdown.on_tables_saved(index, now_s)
         return []

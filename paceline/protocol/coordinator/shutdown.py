@@ -1,6 +1,7 @@
-"""End a run in order: one worker saves the final weights, the shards save their sparse tables, and servers exit."""
+"""End a run in order: a worker saves the final weights, the shards finish their files, and the servers exit."""
 
 import contextlib
+import math
 
 from paceline.errors import WorkerLost
 from paceline.protocol import messages as m
@@ -13,6 +14,11 @@ RANK_ZERO_MISSING = (
 )
 STOPPED_EARLY = "the run was stopped on the machine that started it, so the script ends inside its training loop"
 
+CHECKPOINT_WAIT_S = 15.0
+"""How long an unfinished checkpoint may take after the final weights. Servers under another launcher get 20 s."""
+
+CHECKPOINT_DROPPED = "the final weights are saved, so the run stops waiting for the disk to take its latest checkpoint"
+
 
 class Shutdown:
     """Owns the "saving" phase. `saver` is the worker that is writing the final weights."""
@@ -21,6 +27,7 @@ class Shutdown:
         self.run = run
         self.saver: int | None = None
         self._tables_saved: set[int] = set()
+        self._checkpoint_deadline_s = math.inf
 
     def interrupt(self) -> list[Action]:
         """Stop training, and save the progress from wherever the weights still exist."""
@@ -101,17 +108,26 @@ class Shutdown:
         self.saver = None
         run.phase = "running"
 
-    def on_weights_saved(self, rank: int, incarnation: int) -> list[Action]:
+    def on_weights_saved(self, rank: int, incarnation: int, now_s: float) -> list[Action]:
         self.saver = None
+        self._checkpoint_deadline_s = now_s + CHECKPOINT_WAIT_S
         out = self.run.remove(rank, incarnation, "finished")
         if self.run.reconnect_s.get(rank):  # Without a confirmation, it would reconnect and save again.
             out.append(SendTo(("worker", rank), m.Goodbye(False, self.run.versions)))
-        return out + ([] if self._has_unsaved_tables() else self.end())
+        return out + self.end_if_saved(now_s)
 
-    def on_tables_saved(self, shard: int) -> list[Action]:
+    def on_tables_saved(self, shard: int, now_s: float) -> list[Action]:
         self._tables_saved.add(shard)
-        is_saved = self.run.phase == "saving" and self.saver is None and not self._has_unsaved_tables()
-        return self.end() if is_saved else []
+        return self.end_if_saved(now_s)
+
+    def end_if_saved(self, now_s: float) -> list[Action]:
+        """End the run once it has the final weights, the tables, and any checkpoint that the servers were writing."""
+        if self.run.phase != "saving" or self.saver is not None or self._has_unsaved_tables():
+            return []
+        # Machines write their checkpoints themselves, and losing one during the wait would restart a finished run.
+        if self.run.is_pooled or not self.run.checkpoints.is_finishing:
+            return self.end()
+        return [] if now_s < self._checkpoint_deadline_s else [notice(CHECKPOINT_DROPPED), *self.end()]
 
     def end(self) -> list[Action]:
         """Shut the servers down, or report the failure that was held back for the save."""
