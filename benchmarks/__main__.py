@@ -22,6 +22,7 @@ BENCHMARKS = {
     "paced_preset": "paced.comparison",
     "paced_ddp": "paced.comparison",
     "paced_ssh": "paced.comparison",
+    "fresh_host": "fresh_host",
     "compressed_loss": "compressed_loss.comparison",
     "preset_commands": "preset_commands.comparison",
     "preset_rivals": "preset_commands.comparison",

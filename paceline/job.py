@@ -14,6 +14,7 @@ from typing import Any, Literal
 from paceline.config import migration, presets, server_placement, validation, values
 from paceline.config import parallel as parallelism
 from paceline.config.backends import Machines, Via, parse
+from paceline.config.hosts import in_project
 from paceline.config.local_sgd import Every
 from paceline.config.parallel import Parallel
 from paceline.config.server_placement import Servers, to_plain
@@ -236,9 +237,15 @@ class Job:
     hosts: list[str] = field(default_factory=list)
     """The other machines, which `paceline run` starts over ssh, as in "gpu2,me@rented:2222"."""
     remote_python: str = ""
-    """The Python that has paceline on the `hosts`. By default, it is looked for in the usual places."""
+    """The Python that has paceline on the `hosts`. Nothing is then installed there. By default, paceline finds or
+    builds an environment with this machine's packages."""
     remote_folder: str = ""
-    """The folder on the `hosts` that receives the project."""
+    """The folder on the `hosts` that receives the project, its data and its environment."""
+    remote_devices: int = 0
+    """The most GPUs that train on each of the `hosts`. 0 means all."""
+    send: list[str] = field(default_factory=list)
+    """Files and folders of the project that the `hosts` get whatever their size, and although git ignores them. The
+    flag may be repeated."""
     env: list[str] = field(default_factory=list)
     """The names of secret environment variables that the `hosts` get, as in "HF_TOKEN,WANDB_API_KEY". Their values are
     never stored. The program's other variables reach the hosts without it."""
@@ -259,6 +266,7 @@ class Job:
         for key, kind in values.field_types(Job).items():
             if kind is not Parallel:
                 fields[key] = values.convert(key, kind, fields[key])
+        fields["send"] = [*map(in_project, self.send)]
         fields["parallel"] = parallelism.parse(self.parallel, self.machines)
         if self.machines > 1 and not fields[_NAMES_WORKERS]:
             fields["workers"] = 1

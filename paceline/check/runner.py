@@ -28,6 +28,7 @@ from paceline.launching.program import command
 from paceline.launching.program.channel import PLAIN_LOOP_FIX
 from paceline.launching.program.check_plan import Role
 from paceline.launching.script.loading import parse
+from paceline.launching.ssh.remote_hosts import check_places
 from paceline.run.launcher.launcher import Launcher, check_process_count
 from paceline.store.checkpoints import checkpoint_folder
 from paceline.train.data.epoch_order import digest
@@ -50,7 +51,7 @@ WAY_NAMES = {"turns": "passes in turn", "shares": "a divided batch", "pipeline":
 DROPOUT = "Dropout was off in all runs, because machines draw other masks than one process."
 CONSTANT_NOISE = "Machines draw other noise than one process, so a constant has replaced it in the compared runs."
 NOT_SAVED = "the run could not save before its last step. A warning says why, or else raise --steps"
-ONE_HOST = "The machines shared this host. For the speed-up of real ones, add --listen 0.0.0.0:7000."
+ONE_HOST = "The machines shared this host. For the speed-up of real ones, add --hosts or --listen."
 
 KEPT_FOR_WORKERS = (
     "command", "args", "seed", "accumulate", "batch_size", "patch_torch", "on_nan", "on_mismatch", "start_s", "lease_s",
@@ -98,6 +99,7 @@ def check(
     kind = _DdpCheck if job.ddp else _MachinesCheck if job.is_pooled else _WorkersCheck
     with contextlib.closing(Runs(_new_folder(job), wait_s, showing, on_ready)) as runs:
         runs.function = function
+        runs.prepare_hosts(job)
         report = Report(command=command.shown(job.command))
         kind(job, runs, report).run(steps)
         report = report.without_secrets(job.command)
@@ -121,12 +123,16 @@ def _validate(job: Job, steps: int, wait_s: float) -> None:
         raise JobError(f"--wait-s {wait_s:g}", "give a positive number of seconds")
     if not job.command:
         raise JobError("there is nothing to check", f"give script.py:function, or a command as in `{EXAMPLE}`")
+    if job.hosts and (job.ddp or not job.is_pooled):
+        fix = (
+            "check them without --hosts, and test the hosts with `paceline check --hosts` or `paceline doctor --hosts`"
+        )
+        raise JobError("a check of workers or of --ddp runs on this machine, and cannot use --hosts", fix)
     if job.hosts:
-        fix = "check on this machine without --hosts, or add --listen and use `paceline join` on the others"
-        raise JobError(f"hosts = {','.join(job.hosts)}, but `paceline check` starts no machines over ssh", fix)
+        check_places(job, 1 + len(job.hosts), may_grow=True)
     if not job.ddp:
         command.resolve(job.command)
-    check_process_count(1 if job.listen else job.machines, job.shards)
+    check_process_count(1 if job.listen or job.hosts else job.machines, job.shards)
 
 
 def _new_folder(job: Job) -> Path:
@@ -331,7 +337,7 @@ class _MachinesCheck(_Check):
             report.plain_step_s = statistics.median(plain[index].seconds for index in timed)
             report.shared_step_s = statistics.median(shared[index].seconds for index in timed)
             report.speed_up = report.plain_step_s / max(report.shared_step_s, math.ulp(1))
-            report.notes += [] if job.listen else [ONE_HOST]
+            report.notes += [] if job.listen or job.hosts else [ONE_HOST]
 
 
 class _DdpCheck(_Check):

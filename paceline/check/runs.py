@@ -35,6 +35,7 @@ from paceline.launching.program.copies import Copies
 from paceline.launching.script import pickling
 from paceline.launching.script.loading import Script, TrainFunction, load, parse
 from paceline.launching.socket_folder import socket_folder
+from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
 from paceline.protocol.lifecycle.state_machine import Event
 from paceline.run.launcher.launcher import Launcher
 from paceline.run.launcher.local_programs import LocalPrograms
@@ -44,6 +45,10 @@ Showing = Callable[[str, Callable[[], str]], AbstractContextManager[object]]
 """Surrounds a run. It gets the run's title, and a function that returns how far the run has come."""
 
 POLL_S = 0.1
+
+HOSTS_END_S = 10.0
+"""How long a host may take to undo what the program has written there."""
+
 RUN = "run"
 """The name of the shared runs' folder within that of the check."""
 
@@ -119,6 +124,8 @@ class Runs:
         self._on_ready = on_ready
         self._credentials: credentials.Credentials | None = None
         self._numbers = itertools.count(1)
+        self._remote: RemoteHosts | None = None
+        self._own_copies = 1
         self._cleanup = contextlib.ExitStack()
         self._cleanup.callback(self._clear_run_folder)  # It has a checkpoint and the run's credentials.
         self.scratch = Path(self._cleanup.enter_context(socket_folder()))
@@ -127,6 +134,15 @@ class Runs:
 
     def close(self) -> None:
         self._cleanup.close()
+
+    def prepare_hosts(self, job: Job) -> None:
+        """Log in to the job's hosts, which then take part in all shared runs. Raises PacelineError."""
+        if job.hosts:
+            self._remote = remote = RemoteHosts(job, logs=self.folder)
+            remote.__enter__()
+            self._cleanup.callback(remote.close, HOSTS_END_S)
+            self._own_copies = remote.use_gpus(None, job.machines)
+            check_places(jobs.job(job, fewest_machines=0), self._own_copies + sum(remote.copies))
 
     def same_files(self) -> AbstractContextManager[object]:
         """Undo on exit what the program has written. Inside this block, a run finds the files of the one before."""
@@ -195,7 +211,8 @@ class Runs:
         """Run the command on the job's machines or workers, from the checkpoint if the plan has `done_steps`."""
         served_plan = msgspec.to_builtins(msgspec.structs.replace(plan, folder="", sandbox=""))
         options = {"stage_folder": str(self.scratch / "stages")} if job.machines > 1 else {}
-        programs = LocalPrograms(1 if job.listen else job.workers * job.machines, options)
+        count = self._own_copies if job.listen or job.hosts else job.workers * job.machines
+        programs = LocalPrograms(count, options, self._remote)
         programs.check = plan
         pickled = pickling.dumps(_SandboxedScript(self.function, plan), {}, ()) if self.function else b""
         launcher = Launcher(
@@ -212,6 +229,8 @@ class Runs:
         )
         with self._watched(Path(plan.folder), functools.partial(_refuse, lambda: programs.copies), launcher):
             error = _error_of(launcher.run)
+        if error is not None and self._remote is not None:
+            self._remote.add_advice(error)
         if programs.copies is None and error is not None:  # The run could not even start, as with a port in use.
             raise error
         if programs.copies is not None and (refusal := programs.copies.first.refusal) and refusal.what != ENDED:
@@ -237,9 +256,10 @@ class Runs:
             return timeouts[0]
 
     def _keep_invitation(self, launcher: Launcher) -> None:
-        if self._credentials is None and launcher.job.listen:
+        if self._credentials is None and (launcher.job.listen or launcher.job.hosts):
             self._credentials = credentials.load(launcher.folder)
-            self._on_ready(launcher)
+            if launcher.job.listen:
+                self._on_ready(launcher)
 
     @contextlib.contextmanager
     def _watched(self, folder: Path, stop: Callable[[str], bool], launcher: Launcher | None = None) -> Iterator[None]:

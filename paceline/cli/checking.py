@@ -29,7 +29,8 @@ def check(
     """Verify that a program trains as in one process, and resumes: `paceline check --machines 2 -- python train.py`.
 
     The command is as for `run`, and gets two machines unless you give --workers, --fsdp, --tensor or --ddp. TARGET is
-    as for `train`, and gets workers unless you give --machines. After a difference, the exit code is 1.
+    as for `train`, and gets workers unless you give --machines. With --hosts, the machines are this one and
+    those. After a difference, the exit code is 1.
     """
     from paceline.check import runner
 
@@ -43,7 +44,8 @@ def check(
 def _job_of_command(sets: list[str]) -> Job:
     """Without a target, the words after `--` are a command, and the default is two machines."""
     from paceline import job as jobs
-    from paceline.config import parallel
+    from paceline.config import parallel, values
+    from paceline.run.launcher import counting
 
     settings = jobs.with_sets({}, tuple(sets))
     if "argv" in settings and "script" not in settings:
@@ -51,7 +53,9 @@ def _job_of_command(sets: list[str]) -> Job:
     split = parallel.given_settings(settings.get("parallel"))
     if settings.get("ddp") or "workers" in settings or split.keys() & {"fsdp", "tensor"}:
         return jobs.job(**settings)
-    settings.setdefault("machines", 2)
+    hosts = values.convert("hosts", list[str], settings.get("hosts", []))
+    settings.setdefault("machines", max(1 + len(hosts), counting.machines_of_way(settings)) if hosts else 2)
+    settings.setdefault("offer_project", bool(hosts))
     job = jobs.job(**settings)
     if job.machines == 1:
         raise JobError("machines = 1 leaves nothing to compare", "give 2 or more machines, or --workers 2")

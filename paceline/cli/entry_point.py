@@ -133,6 +133,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         return list(argv)
     out: list[str] = []
     named: list[str] = []
+    sent: list[str] = []
     rest = iter(_with_recompute_value(argv))
     for word in rest:
         if word == "--":
@@ -151,7 +152,7 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         if path in ("no_patch_torch", "no_autotune", "no_recompute", "no_offer_project") and not equals:
             path = path.removeprefix("no_")
             value = "false"
-        elif path in ("no_hosts", "no_env") and not equals:
+        elif path in ("no_hosts", "no_env", "no_send") and not equals:
             path = path.removeprefix("no_")
         elif path in ("offer_project", "ddp", "accept_changes") and not equals:
             value = "true"
@@ -165,6 +166,9 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
         if path == "env":  # As with docker, the flag may be repeated.
             named = [*named, value] if value else []
             value = ",".join(named)
+        elif path == "send":
+            sent = [*sent, value] if value else []
+            value = json.dumps(sent, ensure_ascii=False)
         out += ["--set", f"{path}={value}"]
     return out
 

@@ -1,7 +1,9 @@
 """`paceline run [settings] -- COMMAND`."""
 
+import contextlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,6 +18,7 @@ from paceline.utils.user_input import read_toml
 if TYPE_CHECKING:
     from paceline.job import Job
     from paceline.launching.machine_options import MachineOptions
+    from paceline.run.launcher.launcher import Launcher
 
 DEFAULT_MACHINES = 2
 
@@ -25,7 +28,7 @@ def run(
     /,
     *,
     devices: Annotated[
-        str | None, Parameter(help="With --listen or --hosts: how many of this host's GPUs train, or all.")
+        str | None, Parameter(help="How many of this machine's GPUs train: all with --hosts, or one with --listen.")
     ] = None,
     memory: Annotated[str | None, Parameter(help="Memory for training on each device here, as 8GB.")] = None,
     resume: Resume = "",
@@ -44,6 +47,7 @@ def run(
     --workers N         Or give N workers a whole batch each, as DDP does.
     --ddp               With --workers: run a program written for torchrun.
     --hosts A,B         Start the other machines over ssh, as gpu2,me@far:2222.
+    --send PATH         Send them this data, although git ignores it.
     --env NAME          Send this secret variable to the hosts.
     --listen HOST:PORT  Let other machines join with `paceline join`.
     --offer-project     Let them fetch this folder.
@@ -56,8 +60,6 @@ def run(
     """
     from paceline.cli import background
     from paceline.launching.machine_options import MachineOptions
-    from paceline.launching.ssh.remote_hosts import RemoteHosts
-    from paceline.run.api.run import program_launcher
 
     machine = MachineOptions.parse(memory, "", devices)
     job = _job(job_file, set_ or [], resume, machine.devices or 1)
@@ -68,21 +70,47 @@ def run(
         flags = {"resume": resume, "new-invitation": new_invitation, "json": json_}
         logs = Path(resume, "log") if resume else Path(job.runs)
         return background.serve(job_file, flags | {"devices": devices, "memory": memory}, set_ or [], logs, "run")
-    job = _with_hosts(job, job_file, set_ or [], resume, machine.devices or 1)
     if job.ddp:
-        _run_ddp(job, machine, json_)
+        _run_ddp(_with_hosts(job, job_file, set_ or [], resume, 0), machine, json_)
         return 0
-    remote = RemoteHosts(job, resume)
-    launcher = program_launcher(job, machine, background.serve_announcer(), resume, new_invitation, remote)
-    if job.workers > 1 and not resume:
-        notice(f"each worker takes the program's batch, as under DDP, so a step has {job.workers} of them")
-    with remote:
+    with _launching(job, job_file, set_ or [], resume, new_invitation, machine) as launcher:
+        if launcher.job.workers > 1 and not resume:
+            notice(f"each worker takes the program's batch, as under DDP, so a step has {launcher.job.workers} of them")
         finished = launcher.run()
     show_run(finished, json_)
     if not json_ and launcher.programs is not None and os.path.isdir(output := launcher.programs.output):
         shown = os.path.relpath(output) if Path(output).is_relative_to(Path.cwd()) else output
         plain_console().print(f"The program's own output is in {shown}", markup=False, highlight=False, soft_wrap=True)
     return 0
+
+
+@contextlib.contextmanager
+def _launching(
+    given: Job, job_file: str, sets: list[str], resume: str, new_invitation: bool, machine: MachineOptions
+) -> Iterator[Launcher]:
+    """Prepare the hosts of the job as it was `given`, and provide the launcher for the GPUs that they have."""
+    from paceline.cli import background
+    from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
+    from paceline.run.api.run import program_launcher
+    from paceline.run.launcher import counting
+
+    announce = background.serve_announcer()
+    places = counting.fixed_places(given, set(_given(job_file, sets)), _is_stored(job_file, resume))
+    fewest = (machine.devices or 1) + len(given.hosts)
+    # What is wrong with any number of GPUs is refused before an installation that may take minutes.
+    job = _with_hosts(given, job_file, sets, resume, max(fewest, places or 0) if given.hosts else fewest)
+    remote = RemoteHosts(job, resume)
+    if job.hosts:
+        check_places(job, fewest, may_grow=True)
+    launcher = program_launcher(job, machine, announce, resume, new_invitation, remote)
+    with remote:
+        if job.hosts:
+            own = remote.use_gpus(machine.devices, places, 1 if job.machines > 1 else job.parallel.ranks)
+            count = own + sum(remote.copies)
+            job = _with_hosts(given, job_file, sets, resume, count)
+            check_places(job, count)
+            launcher = program_launcher(job, replace(machine, devices=own), announce, resume, new_invitation, remote)
+        yield launcher
 
 
 def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
@@ -105,6 +133,7 @@ def _run_ddp(job: Job, machine: MachineOptions, as_json: bool) -> None:
 def _job(job_file: str, sets: list[str], resume: str, devices: int = 1) -> Job:
     """Build the job. Without `machines`, `workers` or `ddp`, it has machines, which keep the program's batch."""
     from paceline.config import values
+    from paceline.run.launcher import counting
 
     if resume and not job_file:
         return job_from_arguments(job_file, sets, resume)
@@ -120,7 +149,7 @@ def _job(job_file: str, sets: list[str], resume: str, devices: int = 1) -> Job:
         return _build(job_file, [*(f"{key}={getattr(stored, key)}" for key in keys), *sets])
 
     hosts = values.convert("hosts", list[str], given.get("hosts", []))
-    count = devices + len(hosts) if hosts else DEFAULT_MACHINES
+    count = max(devices + len(hosts), counting.machines_of_way(given)) if hosts else DEFAULT_MACHINES
     if not resume:  # The launcher compares the settings of a resumed run with the saved ones.
         _check_mode(job_file, sets, given, count)
     job = _build(job_file, sets if "machines" in given else [f"machines={count}", *sets])
@@ -159,9 +188,12 @@ def _check_mode(job_file: str, sets: list[str], given: Mapping[str, Any], defaul
         raise JobError(f"pipeline = {stages} needs {stages} machines, and the default is 2", f"use `{command}`")
 
 
-def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, devices: int) -> Job:
-    """Fill in the settings that `hosts` implies, unless the user has given them."""
+def _with_hosts(job: Job, job_file: str, sets: list[str], resume: str, count: int) -> Job:
+    """Fill in the settings that `hosts` implies for `count` copies of the program, unless the user has given them."""
     from paceline.run.launcher import counting
 
-    is_stored = bool(resume) and not job_file.lower().endswith(".toml")
-    return counting.with_hosts(job, set(_given(job_file, sets)), devices, is_stored)
+    return counting.with_hosts(job, set(_given(job_file, sets)), count, _is_stored(job_file, resume))
+
+
+def _is_stored(job_file: str, resume: str) -> bool:
+    return bool(resume) and not job_file.lower().endswith(".toml")

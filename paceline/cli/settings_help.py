@@ -44,7 +44,7 @@ GROUPS = {
         "reconnect_s",
         "start_s",
     ),
-    "Machines over ssh": ("hosts", "env", "remote_python", "remote_folder"),
+    "Machines over ssh": ("hosts", "send", "env", "remote_devices", "remote_python", "remote_folder"),
     "Addresses": ("listen", "advertise", "host", "port", "tls"),
     "Communication": ("link", "overlap", "codec", "codec_down", "lanes", "piece_bytes", "link_bits_per_s", "network"),
     "Monitoring": ("log_with",),

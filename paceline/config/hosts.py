@@ -1,6 +1,8 @@
-"""Read and validate the settings `hosts`, `env`, `remote_python` and `remote_folder`."""
+"""Read and validate `hosts`, and the settings that go with it."""
 
+import os
 import re
+import shlex
 from typing import Any, NamedTuple
 
 from paceline.errors import JobError
@@ -72,6 +74,31 @@ def check(job: Any) -> None:
         path = getattr(job, key)
         if not path.isprintable():
             raise JobError(f"{key} = {path!r} has unprintable characters", "give a path without them")
+    for path in job.send:
+        _check_sent(path)
     if job.hosts and not job.command:
-        what = f"hosts = {','.join(job.hosts)} without a command; only `paceline run` starts machines over ssh"
+        what = (
+            f"hosts = {','.join(job.hosts)} without a command; only `paceline run` and `check` start machines over ssh"
+        )
         raise JobError(what, "use `paceline run --hosts HOST -- python train.py`, or `-- script.py:train`")
+
+
+def in_project(path: str) -> str:
+    """Write a path of `send` as it is stored: normalized, and relative if it lies in the current folder."""
+    if not (path and path.isprintable()):
+        return path
+    relative = os.path.relpath(path) if os.path.isabs(path) else os.path.normpath(path)
+    return path if relative.partition("/")[0] == ".." else relative
+
+
+def _check_sent(path: str) -> None:
+    if not path.isprintable() or not path:
+        raise JobError(f"send names {path!r}, which is empty or has unprintable characters", "name its folder")
+    if path == ".":
+        raise JobError(
+            "send names the whole project", "its code travels anyway, so name only the data, as in --send data"
+        )
+    if os.path.isabs(path) or os.path.normpath(path).partition("/")[0] == "..":
+        name = shlex.quote(os.path.basename(os.path.normpath(path)))
+        fix = f"link it with `ln -s {shlex.quote(path)} .`, let the program read {name}, and give --send {name}"
+        raise JobError(f"send names {path}, which is outside the project, where paceline writes nothing on a host", fix)

@@ -16,6 +16,7 @@ RANGES = {
     "workers": (1, 1_000_000), "most_workers": (0, 1_000_000), "lanes": (1, 64), "threads": (0, 4096),
     "accumulate": (1, math.inf), "piece_bytes": (1, math.inf), "keep": (1, math.inf), "batch_size": (0, math.inf),
     "recompute": (0, math.inf), "machines": (1, 64), "fewest_machines": (0, 64), "max_restarts": (0, math.inf),
+    "remote_devices": (0, 64),
 }  # fmt: skip
 MAX_SERVERS = 65_535
 MAX_NAME_BYTES = 255
@@ -23,7 +24,7 @@ MAX_NAME_BYTES = 255
 DDP_SETTINGS = (
     "ddp", "command", "workers", "max_restarts", "codec", "autotune", "listen", "advertise", "tls", "network",
     "offer_project", "name", "runs", "threads", "lease_s", "reconnect_s", "stop_s", "hosts", "remote_python",
-    "remote_folder", "env",
+    "remote_folder", "remote_devices", "send", "env",
 )  # fmt: skip
 """The settings that apply with `ddp`. The program itself decides what the others would."""
 MAX_DDP_RANKS = 64

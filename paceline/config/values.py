@@ -88,6 +88,8 @@ def _from_text(name: str, kind: Any, text: str) -> Any:
         return int(count[1]) if count else text.strip().lower()
     if name in ("hosts", "env"):
         return [each.strip() for each in text.split(",")] if text.strip() else []
+    if name == "send":  # A path may have commas.
+        return [text] if text else []
     if name == "via":
         return short_form(text, backends.KINDS, {})
     if name == "network":

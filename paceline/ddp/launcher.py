@@ -25,6 +25,7 @@ from paceline.launching.machine_options import MachineOptions
 from paceline.launching.program import command
 from paceline.launching.program.check_plan import CheckPlan
 from paceline.launching.project import offer
+from paceline.launching.project.listing import Listing
 from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
 from paceline.protocol.ddp.placement import Placement
 from paceline.store.events.event_log import EventLog
@@ -57,39 +58,54 @@ class DdpLauncher(BaseLauncher):
     ) -> None:
         super().__init__(job, on_ready, Console(stderr=True))
         _refuse_machine_options(machine)
-        workers = job.workers if job.names_workers else None
-        rank_command = launch_commands.read_command(job.command, workers)
-        command.resolve(rank_command.words)
-        command.warn_of_other_python(rank_command.words)
-        started = launch_commands.local_ranks(rank_command, machine.devices)
-        host_ranks = launch_commands.local_ranks(rank_command, None)
-        if job.hosts:
-            started += host_ranks * len(job.hosts)
-            workers = workers or rank_command.ranks or started
+        self._devices = machine.devices
+        self._check = check
+        self._named_workers = job.workers if job.names_workers else None
+        self._command = launch_commands.read_command(job.command, self._named_workers)
+        command.resolve(self._command.words)
+        command.warn_of_other_python(self._command.words)
+        self._remote = RemoteHosts(job)
+        self._arrange(machine.devices, may_grow=self._uses_all_gpus)
+
+    @property
+    def _uses_all_gpus(self) -> bool:
+        """A launcher's number of ranks on each machine applies to the hosts too."""
+        return bool(self.job.hosts) and self._command.ranks_per_node is None
+
+    def _arrange(self, devices: int | None, may_grow: bool = False) -> None:
+        """Count the ranks, with `devices` of them here. With `may_grow`, the GPUs have yet to be counted."""
+        job = self.job
+        host_ranks = [self._command.ranks_per_node or copies for copies in self._remote.copies]
+        started = launch_commands.local_ranks(self._command, devices) + sum(host_ranks)
         arrangement = launch_commands.arrange(
-            rank_command,
-            workers=workers,
-            devices=machine.devices,
+            self._command,
+            workers=self._named_workers or ((self._command.ranks or started) if job.hosts else None),
+            devices=devices,
             has_listen=bool(job.listen or job.hosts),
             max_restarts=job.max_restarts or None,
         )
         self.job = jobs.job(job, workers=arrangement.workers, max_restarts=arrangement.max_restarts)
         if job.hosts:
-            check_places(self.job, started)
-        self._placement = Placement(self.job.workers, len(job.hosts), host_ranks)
-        self._remote = RemoteHosts(self.job)
-        self._agent = Agent(self.job, rank_command, arrangement.local_ranks, is_first=True)
-        self._agent.check = check
+            check_places(self.job, started, may_grow)
+        self._placement = Placement(self.job.workers, host_ranks)
+        self._local_ranks = arrangement.local_ranks
 
     def run(self) -> None:
         """Return once all ranks have finished, or raise the run's error."""
+        project = offer.prepare(self.job, None)
+        with self._remote:
+            if self._uses_all_gpus:
+                self._arrange(self._remote.use_gpus(self._devices, self._named_workers or self._command.ranks))
+            self._agent = Agent(self.job, self._command, self._local_ranks, is_first=True)
+            self._agent.check = self._check
+            self._run(project)
+
+    def _run(self, project: Listing | None) -> None:
         job = self.job
         began_s = time.monotonic()
-        project = offer.prepare(job, None)
         # The ranks slow their own links down, so the listener needs no emulated host.
         hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN, network=""))
         with (
-            self._remote,
             hosts.listeners() as ([listener], [address]),
             make_or_reopen(job, None) as (self.folder, _),
             stop_request.accepting(self.folder),

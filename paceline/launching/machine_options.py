@@ -1,6 +1,7 @@
 """The options of `join` and `run` that describe this machine."""
 
 import os
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -45,6 +46,16 @@ class MachineOptions:
                 f"memory = {memory!r} is only {memory_bytes} bytes", "give a size with its unit, such as 8GB"
             )
         return cls(memory_bytes, stage_folder, count)
+
+
+def count_gpus() -> int:
+    """Count the accelerators that a program can use here. A machine without any counts as one.
+
+    Importing PyTorch takes seconds, so it is asked only where the system shows that there may be several.
+    """
+    files = [list(Path("/dev").glob(pattern)) for pattern in ("nvidia[0-9]*", "dri/renderD*")]
+    may_have_several = any(len(each) > 1 for each in files) or os.path.exists("/dev/dxg")  # WSL has one for all.
+    return _parse_devices("all") if may_have_several or "torch" in sys.modules else 1
 
 
 def _parse_devices(devices: int | str) -> int:

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Install Debian's SLURM, munge, Open MPI, nftables, OpenSSH and Tinyproxy if they are missing. No system service is started
-# or enabled.
+# Install Debian's SLURM, munge, Open MPI, nftables, OpenSSH, rsync and Tinyproxy if they are missing. No system service is
+# started or enabled.
 set -euo pipefail
 
 missing=()
 for need in slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client munged:munge mpirun:openmpi-bin ip:iproute2 \
-  nft:nftables ssh:openssh-client sshd:openssh-server tinyproxy:tinyproxy-bin; do
+  nft:nftables rsync:rsync ssh:openssh-client sshd:openssh-server tinyproxy:tinyproxy-bin; do
   command -v "${need%:*}" >/dev/null || missing+=("${need#*:}")
 done
 [ ${#missing[@]} -gt 0 ] || exit 0

@@ -8,67 +8,22 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
-import pytest
 import torch
 from safetensors.torch import load_file
 
-from paceline import __version__
 from paceline.launching.cluster.invitation import Invitation
 from paceline.launching.project import kept_copy
 from paceline.links.emulation import namespaces
 from paceline.store import folder_lock
 from paceline.store.checkpoints.checkpoint_folder import any_saved
-from tests.support import ssh_server
+from tests.cluster.ssh_lab import PROGRAM, RUN_PORT
 from tests.support.guides import README, ROOT, blocks
 from tests.support.models import HANGS_S, wait_for
 from tests.support.processes import descendants, signal_all
-from tests.support.ssh_server import ALIAS, PORT, SshServer
-from tests.support.terminals import Terminal, execute
-
-PROGRAM = """
-import os, pathlib, sys, time, torch, paceline
-
-gates = pathlib.Path(os.environ["GATES"])
-where = "there" if "SSH_CONNECTION" in os.environ else "here"
-(gates / f"arguments-{where}").write_text(repr(sys.argv[1:]))
-with open(gates / f"starts-{where}", "a") as file:
-    print(os.getpid(), file=file)
-if where == "there" and "fail" in sys.argv:
-    raise KeyError("only there")
-
-torch.manual_seed(0)
-model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-rows = torch.utils.data.TensorDataset(torch.randn(96, 8), torch.randn(96, 1))
-loader = torch.utils.data.DataLoader(rows, batch_size=4 if "half" in sys.argv else 8)
-if "PACELINE_PROGRAM" in os.environ:
-    model, optimizer, loader = paceline.join().prepare(model, optimizer, loader)
-for step, (inputs, targets) in enumerate(loader):
-    if step == 4 and (gates / "hold").exists():
-        (gates / f"held-{where}").touch()
-        while (gates / "hold").exists():
-            time.sleep(0.02)
-    optimizer.zero_grad()
-    torch.nn.functional.mse_loss(model(inputs), targets).backward()
-    optimizer.step()
-torch.save(dict(model.state_dict()), "weights.pt")
-"""
-
-RANKS = """
-import os, pathlib, time, torch, torch.distributed as dist
-
-gates = pathlib.Path(os.environ["GATES"])
-(gates / f"rank-{os.environ['RANK']}").touch()
-while (gates / "hold").exists():
-    time.sleep(0.02)
-dist.init_process_group("gloo")
-total = torch.full([3_000_000], 1.0 + dist.get_rank())
-dist.all_reduce(total)
-pathlib.Path("total").write_text(str(total.unique().tolist()))
-"""
+from tests.support.ssh_server import ALIAS, PORT
+from tests.support.terminals import execute
 
 SETTINGS = """
 import json, os, pathlib, torch.distributed as dist
@@ -107,76 +62,7 @@ while (gates / "hold").exists():
 dist.barrier()
 """
 
-RUN_PORT = 7000
 TWO_HALVES = "--shares 1,1 --machines 2"
-
-
-class Lab(contextlib.ExitStack):
-    """This machine has the `project`. The sessions of the `server` cannot see it, and have a `full` disk."""
-
-    def __init__(self, folder):
-        super().__init__()
-        self.project, self.gates, self.full = (folder / name for name in ("project", "gates", "full"))
-        for each in (self.project, self.gates, self.full):
-            each.mkdir()
-        (self.project / "train.py").write_text(PROGRAM)
-        (self.project / "ranks.py").write_text(RANKS)
-        self.here, self.there = self.enter_context(namespaces.star(2, 1e9))
-        ssh_server.admit_only(self.here, RUN_PORT)  # Only the test of the direct link listens there.
-        ssh_server.admit_only(self.there, PORT)
-        mounts = {self.project: "4k", self.full: "16k"}
-        server = SshServer(self.there, namespaces.address(1), {"GATES": str(self.gates), "ONLY_THERE": "1"}, mounts)
-        self.server = self.enter_context(server)
-
-    def start(self, words, prefix=""):
-        path = os.pathsep.join([sysconfig.get_path("scripts"), self.server.path])
-        with namespaces.inside(self.here):
-            return self.enter_context(
-                Terminal(self.project, f"{prefix} paceline {words}", PATH=path, GATES=str(self.gates))
-            )
-
-    def start_held(self, words):
-        """Start a run, and wait until it is in the middle of training."""
-        (self.gates / "hold").touch()
-        run = self.start(words)
-        run.wait_for((self.gates / "held-here").exists)
-        return run
-
-    def release(self):
-        (self.gates / "hold").unlink()
-
-    def execute(self, namespace, *command):
-        with namespaces.inside(namespace):
-            return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
-
-    def remote(self, text):
-        """Return the ids of the remote processes with this text in their command line."""
-        return [pid for pid, line in self.server.processes().items() if text in line]
-
-    def starts(self, where):
-        return len((self.gates / f"starts-{where}").read_text().split())
-
-    def assert_nothing_is_left(self):
-        wait_for(lambda: not self.server.processes())  # `reconnect_s` is longer than this wait.
-
-    def assert_weights(self, expected):
-        torch.testing.assert_close(torch.load(self.project / "weights.pt"), expected, rtol=0, atol=1e-6)
-
-
-@pytest.fixture
-def lab(tmp_path):
-    if reason := ssh_server.why_unavailable():
-        pytest.skip(reason)
-    with Lab(tmp_path) as made:
-        yield made
-
-
-@pytest.fixture(scope="module")
-def plain_weights(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("plain")
-    (folder / "train.py").write_text(PROGRAM)
-    execute(folder, "python train.py", GATES=str(folder))
-    return torch.load(folder / "weights.pt")
 
 
 def test_the_readmes_command_gives_a_trainer_script_the_plain_weights(lab, tmp_path):
@@ -300,7 +186,7 @@ def test_a_host_that_cannot_take_part_is_explained_before_the_program_starts(lab
     for environment in (empty, older):
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True, timeout=60)
     (next(older.glob("lib/*/site-packages")) / "paceline.py").write_text('__version__ = "0.0.1"\n')
-    install = f"-m pip install ./paceline-{__version__}-py3-none-any.whl"
+    install = "leave --remote-python out"
     cases = [
         ("--hosts wrong-key", 7, "log in to wrong-key: it has accepted no key", "ssh-copy-id wrong-key"),
         (f"--hosts {ALIAS},stranger", 7, "log in to stranger: ssh does not know its host key", "`ssh stranger` once"),
@@ -333,12 +219,10 @@ def test_training_continues_in_the_same_process_after_a_reset_and_after_a_silent
     signal_all(lab.remote("sshd: "), signal.SIGKILL)
     run.wait_for(lambda: f"reconnected to {ALIAS}" in run.output)
 
-    lab.execute(
-        lab.there, "nft", "table inet cut { chain input { type filter hook input priority -1; iif eth0 drop; }; }"
-    )
+    lab.cut()
     lab.release()
     run.wait_for(lambda: run.output.count("has dropped") >= 2)
-    lab.execute(lab.there, "nft", "delete table inet cut")
+    lab.mend()
     run.expect_exit()
     lab.assert_weights(plain_weights)
     assert lab.starts("there") == 1

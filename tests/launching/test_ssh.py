@@ -19,12 +19,12 @@ from paceline.cli import entry_point
 from paceline.cli.run import _job, _with_hosts
 from paceline.config.hosts import SshHost
 from paceline.ddp.launcher import DdpLauncher
-from paceline.errors import AddressError, AuthError, JobError, ScriptError
+from paceline.errors import AddressError, AuthError, JobError, SaveError, ScriptError
 from paceline.launching.machine_options import MachineOptions
 from paceline.launching.project import kept_copy
 from paceline.launching.ssh import failures, find_python, tunnel
-from paceline.launching.ssh.login import ssh_command
 from paceline.launching.ssh.messages import End, Found
+from paceline.launching.ssh.options import ssh_command
 from paceline.launching.ssh.remote_hosts import remote_command
 from paceline.launching.ssh.tunnel import Dropped, Tunnel
 from paceline.links.transport.advertised_address import prefer_loopback
@@ -88,9 +88,12 @@ def test_a_host_that_could_be_more_than_text_is_refused(text):
         ("run --remote-python p -- x", "without hosts"),
         ("train a.py:train --hosts a", "only `paceline run`"),
         ("serve --hosts a", "only `paceline run`"),
-        ("check --hosts a -- python x.py", "starts no machines over ssh"),
+        ("check --hosts a --workers 2 -- python x.py", "cannot use --hosts"),
+        ("run --send data -- x", "without hosts"),
+        ("run --hosts a --send ../data -- x", "ln -s ../data ."),
+        ("run --hosts a --send ./ -- x", "the whole project"),
+        ("run --hosts a --send data --no-offer-project -- x", "leave one out"),
         ("run --hosts a,b --machines 2 -- python -V", "start 3 copies of the program, but the run has only 2 places"),
-        ("run --hosts a --workers 3 -- python -V", "but the run needs 3"),
         ("run --hosts a,b --ddp --workers 2 -- python -V", "only 2 places"),
     ],
 )
@@ -116,7 +119,8 @@ def test_a_direct_address_stays_before_the_tunnel():
 
 def job_of(settings, devices=None):
     sets = [*settings.split(), 'command=["python", "-V"]']
-    return _with_hosts(_job("", sets, "", devices or 1), "", sets, "", devices or 1)
+    job = _job("", sets, "", devices or 1)
+    return _with_hosts(job, "", sets, "", (devices or 1) + len(job.hosts))
 
 
 def size_of(job):
@@ -159,12 +163,13 @@ def test_the_hosts_are_counted(settings, devices, size):
 )
 def test_a_resumed_run_follows_its_new_hosts_and_can_take_the_old_ones_back(settings, hosts, size, listens):
     def resumed(job, hosts):
-        return counting.with_hosts(jobs.job(job, hosts=hosts), {"hosts"}, devices=1, is_stored=True)
+        job = jobs.job(job, hosts=hosts)
+        return counting.with_hosts(job, {"hosts"}, 1 + len(job.hosts), is_stored=True)
 
     first = job_of(settings)
     second = resumed(first, hosts)
     assert (size_of(second), bool(second.listen)) == (size, listens)
-    assert counting.with_hosts(second, set(), devices=1, is_stored=True) == second
+    assert counting.with_hosts(second, set(), 1 + len(second.hosts), is_stored=True) == second
     third = resumed(second, first.hosts)
     assert (third.machines, third.workers, third.listen) == (first.machines, first.workers, "")
 
@@ -181,7 +186,7 @@ def test_ddp_counts_the_ranks_of_each_host(command, ranks):
 def test_the_script_finds_a_conda_environment_and_passes_an_odd_folder_as_text(tmp_path, monkeypatch):
     python = tmp_path / "miniforge3/envs/my env/bin/python"
     python.parent.mkdir(parents=True)
-    python.write_text('#!/bin/sh\n[ "$1" = -c ] || printf "%s\\n" "$@"\n')
+    python.write_text('#!/bin/sh\n[ "$1" = -B ] || printf "%s\\n" "$@"\n')
     python.chmod(0o755)
     (tmp_path / "bin").mkdir()
     monkeypatch.setattr(sys, "executable", "/nowhere/python")
@@ -190,7 +195,7 @@ def test_the_script_finds_a_conda_environment_and_passes_an_odd_folder_as_text(t
     folder = "-a 'b' \"c\" $(touch made) `touch made` \\ *"
     found = subprocess.run(
         ["/bin/sh", "-s"],
-        input=find_python.script("", folder, ["first"]),
+        input=find_python.anywhere("~/software", "id", {}, folder, ["first"]),
         env={"HOME": str(tmp_path), "PATH": str(tmp_path / "bin")},
         cwd=tmp_path,
         capture_output=True,
@@ -214,6 +219,10 @@ def test_the_script_finds_a_conda_environment_and_passes_an_odd_folder_as_text(t
         (255, "something \x1b[2J new", AddressError, "something \\x1b[2J new"),
         (1, "This account is currently not available.", ScriptError, "needs a shell"),
         (None, "", AddressError, "waits for input"),
+        (0, "Error: Your SSH client doesn't support PTY", ScriptError, "direct ssh address"),
+        (255, "exec request failed on channel 0", ScriptError, "runs no commands"),
+        (142, 'Please login as the user "ubuntu" rather than the user "root".', ScriptError, "ubuntu"),
+        (2, "tar: uv: Cannot write: No space left on device", SaveError, "--remote-folder"),
     ],
 )
 def test_a_failed_login_is_explained(code, printed, kind, text):
@@ -229,21 +238,15 @@ def test_a_joins_error_keeps_its_cause_fix_and_exit_code():
     assert error.fix == "free it; that host's output is in host.log"
 
 
-def test_the_environment_that_is_nearest_to_fitting_is_named():
-    found = [Found("/usr/bin/python3"), Found("/old/python", is_too_old=True), Found("/env/python", "0.0.1")]
-    assert "has paceline 0.0.1 in /env/python" in failures.environment_error(HOST, "", found).what
-    assert "no paceline in /usr/bin/python3" in failures.environment_error(HOST, "", found[:2]).what
-    assert "no Python 3.14" in failures.environment_error(HOST, "", found[1:2]).what
-    other_build = Found("/env/python", __version__, error="No module named 'paceline.launching.ssh'")
-    assert "--force-reinstall" in failures.environment_error(HOST, "", [other_build]).fix
-
-
-def test_a_paceline_from_source_is_copied_and_never_taken_from_an_index():
-    command = failures.install_command(SshHost.parse("[fd00::5]:22"), "/my env/python", "/src/paceline")
-    wheel = f"paceline-{__version__}-py3-none-any.whl"
-    assert f"pip wheel --no-deps -w dist /src/paceline && scp -P 22 dist/{wheel} '[fd00::5]:' && " in command
-    assert command.endswith(f"-m pip install ./{wheel}'")
-    assert "==" not in failures.environment_error(HOST, "", [Found("/usr/bin/python3")]).fix
+def test_a_named_python_that_cannot_serve_is_described():
+    cases = {
+        "has paceline 0.0.1 in /env/python": Found("/env/python", "0.0.1"),
+        "no paceline in /usr/bin/python3": Found("/usr/bin/python3"),
+        "no Python 3.14": Found("/old/python", is_too_old=True),
+        "another build": Found("/env/python", __version__, error="No module named 'paceline.launching.ssh'"),
+    }
+    for text, found in cases.items():
+        assert text in failures.environment_error(HOST, found.python, [found]).what
 
 
 # The tunnel -----------------------------------------------------------------------------------------------------------

@@ -121,7 +121,7 @@ SEEN_ELSEWHERE = {
 
 OF_THE_LAUNCHER = {
     "most_workers", "start_s", "stop_s", "host", "port", "advertise", "servers.hosts", "log_with", "offer_project",
-    "hosts", "remote_python", "remote_folder", "accept_changes", "env",
+    "hosts", "remote_python", "remote_folder", "remote_devices", "send", "accept_changes", "env",
 }  # fmt: skip
 """The launcher and server 0 carry these out in the same code for machines as for workers, whose tests cover them."""
 

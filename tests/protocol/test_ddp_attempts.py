@@ -51,7 +51,7 @@ BY_HAND = [new_state("a"), new_state("b")]
 
 def started(joining):
     """Return a run of `FIRST`, `HOSTS` and `BY_HAND`, which join in this order."""
-    attempts = Attempts(FIRST, Placement(8, hosts=2, host_ranks=2), 3, RECONNECT_S, "id")
+    attempts = Attempts(FIRST, Placement(8, host_ranks=[2, 2]), 3, RECONNECT_S, "id")
     for state in joining:
         attempts.on_state(state)
         attempts.decide(0)

@@ -6,6 +6,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Mapping
@@ -18,9 +19,15 @@ ALIAS = "gpu2"
 PORT = 2222
 WAIT_S = 60
 
+TENANT = "tenant"
+TENANT_ID = 54321
+
+_OURS = {Path(each).resolve() for each in (sys.prefix, sys.base_prefix, Path(__file__).parents[2])} - {Path("/usr")}
+HIDDEN = sorted(each for each in _OURS if not _OURS & set(each.parents))
+
 
 def why_unavailable() -> str:
-    missing = [name for name in ("ssh", "sshd", "nft") if not shutil.which(name)]
+    missing = [name for name in ("ssh", "sshd", "nft", "rsync") if not shutil.which(name)]
     return namespaces.why_unavailable() or (f"{missing[0]} is missing: run tests/cluster/install.sh" if missing else "")
 
 
@@ -39,6 +46,8 @@ class SshServer(contextlib.ExitStack):
     Args:
         variables: The environment of its sessions.
         mounts: Folders that its sessions see as an empty disk, each with that disk's size.
+        is_bare: Whether it is like a freshly rented machine. Its user is not root, it cannot see this Python or this
+            repository, and it has the system's commands in `commands`, but for rsync.
 
     Attributes:
         home: The sessions' home folder, which begins empty.
@@ -46,7 +55,12 @@ class SshServer(contextlib.ExitStack):
     """
 
     def __init__(
-        self, namespace: str, address: str, variables: Mapping[str, str] = {}, mounts: Mapping[Path, str] = {}
+        self,
+        namespace: str,
+        address: str,
+        variables: Mapping[str, str] = {},
+        mounts: Mapping[Path, str] = {},
+        is_bare: bool = False,
     ) -> None:
         super().__init__()
         self.namespace = namespace
@@ -59,7 +73,12 @@ class SshServer(contextlib.ExitStack):
         for name in ("host", "user", "other"):
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / name], check=True, timeout=60)
         (folder / "known").write_text(f"{ALIAS} {(folder / 'host.pub').read_text()}")
-        self._write_client(address)
+        self._write_client(address, TENANT if is_bare else "root")
+        self.commands = folder / "commands"
+        if is_bare:
+            self._make_bare()
+            variables = {"PATH": str(self.commands), **variables}
+            mounts = dict.fromkeys(HIDDEN, "4k") | dict(mounts)
 
         variables = {"HOME": str(self.home), "TMPDIR": str(folder / "tmp"), "OMP_NUM_THREADS": "1", **variables}
         settings = " ".join(f'"{name}={value}"' for name, value in variables.items())
@@ -68,12 +87,14 @@ class SshServer(contextlib.ExitStack):
             f"AuthenticationMethods publickey\nDisableForwarding yes\nPermitUserRC no\nSetEnv {settings}\n"
         )
         steps = [f"mount -t tmpfs -o size={size} none {shlex.quote(str(path))}" for path, size in mounts.items()]
+        steps += [f"mount --bind {folder}/passwd /etc/passwd"] if is_bare else []
         steps += ["mount -t tmpfs none /run", "mkdir -m 755 /run/sshd"]
         steps.append(f"exec {shutil.which('sshd')} -D -e -f {folder}/sshd.conf")
         log = folder / "sshd.log"
         with namespaces.inside(namespace), log.open("w") as output:
             command = ["unshare", "--mount", "sh", "-c", " && ".join(steps)]
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        self.pid = self._process.pid
         self.callback(self._stop)
         deadline_s = time.monotonic() + WAIT_S
         while "Server listening" not in log.read_text():
@@ -81,12 +102,23 @@ class SshServer(contextlib.ExitStack):
             assert time.monotonic() < deadline_s, log.read_text()
             time.sleep(0.02)
 
-    def _write_client(self, address: str) -> None:
+    def _make_bare(self) -> None:
+        self.commands.mkdir()
+        for path in Path("/usr/bin").iterdir():
+            if path.name not in ("rsync", "uv"):
+                (self.commands / path.name).symlink_to(path)
+        tenant = f"{TENANT}:*:{TENANT_ID}:{TENANT_ID}::{self.home}:/bin/bash\n"
+        (self.folder / "passwd").write_text(Path("/etc/passwd").read_text() + tenant)
+        self.folder.chmod(0o755)
+        for name in ("home", "tmp"):
+            os.chown(self.folder / name, TENANT_ID, TENANT_ID)
+
+    def _write_client(self, address: str, user: str) -> None:
         folder = self.folder
         (folder / "ssh.conf").write_text(
             f"Host wrong-key\nIdentityFile {folder}/other\n"
             f"Host stranger\nHostKeyAlias stranger\n"
-            f"Host {ALIAS} wrong-key stranger\nHostName {address}\nPort {PORT}\n"
+            f"Host {ALIAS} wrong-key stranger\nHostName {address}\nPort {PORT}\nUser {user}\n"
             f"Host * !wrong-key\nIdentityFile {folder}/user\n"
             f"Host *\nHostKeyAlias {ALIAS}\nIdentitiesOnly yes\nIdentityAgent none\nUpdateHostKeys no\n"
             f"UserKnownHostsFile {folder}/known\nGlobalKnownHostsFile none\n"

@@ -1,1 +1,4 @@
-"""`paceline doctor`: `machine.py` examines this host, `connection.py` the way to a server, and both return findings."""
+"""`paceline doctor`: each of these modules returns `findings.py`.
+
+`machine.py` examines this machine, `connection.py` the way to a server, and `host.py` a machine of `--hosts`.
+"""

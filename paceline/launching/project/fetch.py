@@ -59,7 +59,7 @@ def fetch_project(invited: Invitation, parent: Path, own_script: Sequence[str] =
     if not (command := script or offer.command):
         raise JobError("the run names no script or command", "name one: `paceline join --fetch script.py:train`")
     digest = hashlib.sha256(
-        msgspec.json.encode([offer.run, offer.command, offer.script, offer.files, offer.folder_modes])
+        msgspec.json.encode([offer.run, offer.command, offer.script, offer.files, offer.folder_modes, *offer.sent])
     ).hexdigest()
     name = "-".join(re.findall(r"\w+", offer.name[:40])) or "project"
     if rules.OVER_SSH in os.environ:  # The user who has started the run is this machine's too.

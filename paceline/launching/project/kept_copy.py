@@ -22,6 +22,7 @@ from paceline.errors import SaveError, TimedOut
 from paceline.launching.project import host_environ, rules, shared_outputs
 from paceline.launching.project.listing import open_inside
 from paceline.launching.project.offer import has_contents
+from paceline.launching.project.rules import REPLACED
 from paceline.protocol import messages as m
 from paceline.utils.log import notice
 from paceline.utils.posix import fcntl
@@ -29,8 +30,8 @@ from paceline.utils.posix import fcntl
 RECORD = ".paceline-files"
 """Lists the files that were written into the copy."""
 
-REPLACED = ".paceline-replaced"
-"""Holds the last version of each file that this machine has written, and the first has replaced or deleted."""
+LINKS = ".paceline-links"
+"""Lists the paths in the copy that link to the files of `--send`."""
 
 UNFINISHED = ".paceline-command"
 """Holds a hash of the command that runs in the copy. It stays if the first machine crashes."""
@@ -129,7 +130,7 @@ def _digest_of(folder: Path) -> str:
 
 def _text_of(path: Path) -> str:
     with contextlib.suppress(FileNotFoundError):
-        return path.read_text("ascii", errors="replace")
+        return path.read_text("utf-8", errors="replace")
     return ""
 
 
@@ -143,6 +144,7 @@ def _replace_files(folder: Path, digest: str, offer: m.ProjectOffer, download: D
         folder.mkdir(mode=0o700, exist_ok=True)
         (folder / RECORD).touch()
         (folder / rules.FETCHED_MARK).write_text("")
+        _remove_links(folder)
         outdated = {file.path for file in missing}
         for file in _recorded(folder):
             if (file.path in outdated or file.path not in offered) and is_intact(folder, file.path, file):
@@ -156,6 +158,8 @@ def _replace_files(folder: Path, digest: str, offer: m.ProjectOffer, download: D
         for file in missing:
             (folder / file.path).parent.mkdir(parents=True, exist_ok=True)
             (arrived / file.path).rename(folder / file.path)
+    (folder / LINKS).write_bytes(msgspec.json.encode(offer.sent))
+    displaced += [path for each in offer.sent if (path := _link(folder, each))]
     set_modes(folder, offer)
     (folder / RECORD).write_bytes(msgspec.json.encode(offer.files))
     (folder / rules.FETCHED_MARK).write_text(digest)
@@ -163,6 +167,22 @@ def _replace_files(folder: Path, digest: str, offer: m.ProjectOffer, download: D
         notice(f"kept this machine's own version of {rules.shortened(displaced, 5)} in {folder / REPLACED}")
     if missing:
         notice(f"received {rules.count_and_size(missing)}")
+
+
+def _link(folder: Path, path: str) -> str:
+    """Make `path` lead to its files of `--send`. Return the result of `_make_room`."""
+    displaced = _make_room(folder, path)
+    link = folder / path
+    link.parent.mkdir(parents=True, exist_ok=True)
+    link.symlink_to(os.path.relpath(folder.parent / rules.SENT / path, link.parent))
+    return displaced
+
+
+def _remove_links(folder: Path) -> None:
+    with contextlib.suppress(msgspec.DecodeError):
+        for path in msgspec.json.decode(_text_of(folder / LINKS), type=list[str]):
+            if (folder / path).is_symlink():
+                _remove(folder, path)
 
 
 def set_modes(folder: Path, offer: m.ProjectOffer) -> None:

@@ -40,7 +40,7 @@ class Listing(msgspec.Struct, frozen=True):
     folder_modes: dict[str, int] = {}
 
 
-def list_project(root: Path, runs: Path, earlier: Collection[str] | None = None) -> Listing:
+def list_project(root: Path, runs: Path, earlier: Collection[str] | None = None, sent: Collection[str] = ()) -> Listing:
     """List and hash a project.
 
     Args:
@@ -48,6 +48,7 @@ def list_project(root: Path, runs: Path, earlier: Collection[str] | None = None)
         runs: The folder that holds run folders, in the same form.
         earlier: The paths that a resumed run has offered before. Only Python files beside them are added, because other
             new files are probably the program's output.
+        sent: The paths of `--send`, which travel in another way.
 
     Raises:
         JobError: The folder is a home folder, or exceeds a limit.
@@ -55,7 +56,7 @@ def list_project(root: Path, runs: Path, earlier: Collection[str] | None = None)
     if Path(os.path.expanduser("~")).resolve().is_relative_to(root):
         what = f"--offer-project would offer {root}, which is or contains your home folder"
         raise JobError(what, "put the project in a folder of its own, and start the run there")
-    return _Lister(root, runs, earlier).run()
+    return _Lister(root, runs, earlier, sent).run()
 
 
 @contextlib.contextmanager
@@ -72,7 +73,8 @@ def open_inside(root: Path, path: str) -> Iterator[BinaryIO]:
 
 
 class _Lister:
-    def __init__(self, root: Path, runs: Path, earlier: Collection[str] | None) -> None:
+    def __init__(self, root: Path, runs: Path, earlier: Collection[str] | None, sent: Collection[str]) -> None:
+        self._sent = sent
         self._root = root
         self._runs = {runs, root / "runs"}
         self._earlier = {*(earlier or ()), *(str(up) for path in earlier or () for up in PurePosixPath(path).parents)}
@@ -103,7 +105,8 @@ class _Lister:
             path = str(entry.relative_to(self._root))
             try:
                 status = entry.lstat()
-                if reason := rules.path_problem(path) or self._reason(entry, path, status, entry in ignored):
+                reason = Reason.SENT if path in self._sent else rules.path_problem(path)
+                if reason := reason or self._reason(entry, path, status, entry in ignored):
                     self._withheld[reason].append(path + "/" * stat.S_ISDIR(status.st_mode))
                 elif stat.S_ISLNK(status.st_mode):
                     self._link_targets[path] = os.path.relpath(os.path.realpath(entry), self._root)
@@ -143,7 +146,9 @@ class _Lister:
                 shares["".join(each.partition("/")[:2])] += 1 if is_too_many else size
             limit = f"{rules.MAX_FILES} files" if is_too_many else Bytes(rules.MAX_TOTAL_BYTES)
             what = f"{self._root} has more than {limit}, which is the limit of --offer-project"
-            raise JobError(what, f"list what need not travel in .gitignore, such as {shares.most_common(1)[0][0]}")
+            largest = shares.most_common(1)[0][0]
+            fix = f"list what need not travel in .gitignore, such as {largest}. With --hosts, add --send for data"
+            raise JobError(what, fix)
 
     def _hash(self, path: str) -> m.ProjectFile | None:
         """Describe a file, or withhold it. The hash covers exactly the bytes that were searched for secrets."""

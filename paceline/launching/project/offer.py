@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -11,7 +12,7 @@ import msgspec
 from paceline.errors import FrameError, JobError
 from paceline.job import Job
 from paceline.launching.project.listing import Listing, list_project, open_inside
-from paceline.launching.project.rules import Reason, count_and_size, printable, shortened
+from paceline.launching.project.rules import Reason, count_and_size, is_below, outermost, printable, shortened
 from paceline.protocol import messages as m
 from paceline.store.checkpoints import transfer
 from paceline.store.run import run_id
@@ -33,14 +34,14 @@ def prepare(job: Job, resume: Path | None) -> Listing | None:
     if not job.is_open:
         raise JobError("--offer-project was given for a run that no machine can join", "add --listen 0.0.0.0:7000")
     root = Path.cwd()
-    earlier = _load(resume) if resume else None
+    earlier = load(resume) if resume else None
     if not str(root).isprintable():
         raise JobError(f"the project's path {printable(str(root))} has unprintable characters", "rename the folder")
     paths = [file.path for file in earlier.files] if earlier else []
     if earlier and earlier.root != str(root) and not all(os.path.exists(root / path) for path in paths):
         what = f"the run offers the project in {earlier.root}, but was resumed in {root}"
         raise JobError(what, "resume it in the project's folder, or add --no-offer-project")
-    listing = list_project(root, Path(job.runs).resolve(), paths or None)
+    listing = list_project(root, Path(job.runs).resolve(), paths or None, job.send)
     if not listing.files and _needs_files(listing, job):
         what = "; ".join([f"{root} has no file to offer", *_withheld_lines(listing)])
         raise JobError(what, "start the run in the project's folder, and check .gitignore there and above")
@@ -68,19 +69,16 @@ def publish(listing: Listing | None, job: Job, folder: Path, say: Callable[[str]
         else "Offering this folder to `paceline join --fetch`"
     )
     say(f"{offer}: {count_and_size(listing.files)} (listed in {full_list}).")
-    if listing.withheld:
-        say(f"Staying here: {'; '.join(_withheld_lines(listing))}.")
+    if lines := _withheld_lines(listing, shows_sent=False):
+        say(f"Staying here: {'; '.join(lines)}.")
     if needed := list(_arguments_left_behind(listing, job)):
         say(f"The command names {shortened(needed, SHOWN_NAMES)}, which a fetched project will not provide.")
+        if job.hosts and (inside := [path for path in needed if not path.startswith(("/", "../"))]):
+            say(f"To send that too, add {printable(shlex.join(f'--send={path}' for path in inside))}")
 
 
-def offered_paths(folder: Path) -> list[str]:
-    """Return the paths of the files that the run in `folder` offers."""
-    listing = _load(folder)
-    return [file.path for file in listing.files] if listing else []
-
-
-def _load(folder: Path) -> Listing | None:
+def load(folder: Path) -> Listing | None:
+    """Return what the run in `folder` offers. Raises JobError."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=Listing)
     except FileNotFoundError, NotADirectoryError:
@@ -89,10 +87,11 @@ def _load(folder: Path) -> Listing | None:
         raise JobError(f"cannot read {folder / FILE}: {error}", "remove it to list the project anew") from None
 
 
-def _withheld_lines(listing: Listing) -> list[str]:
+def _withheld_lines(listing: Listing, shows_sent: bool = True) -> list[str]:
     return [
         f"{shortened(paths, SHOWN_NOTABLE_NAMES if reason in NOTABLE else SHOWN_NAMES)} ({reason})"
         for reason, paths in listing.withheld.items()
+        if shows_sent or reason != Reason.SENT
     ]
 
 
@@ -111,7 +110,11 @@ def _arguments_left_behind(listing: Listing, job: Job) -> Iterator[str]:
     offered = {file.path for file in listing.files}
     for word in job.command[1:] or _script_words(job, listing.root):
         path = word.rpartition("=")[2].partition(":")[0]
-        if os.path.isfile(path) and os.path.normpath(path) not in offered:
+        if (
+            os.path.isfile(path)
+            and os.path.normpath(path) not in offered
+            and not is_below(os.path.normpath(path), job.send)
+        ):
             yield path
 
 
@@ -123,7 +126,7 @@ class OfferedProject:
     """
 
     def __init__(self, job: Job, folder: Path) -> None:
-        self._listing = listing = (_load(folder) if job.offer_project else None) or Listing("", [], {}, {})
+        self._listing = listing = (load(folder) if job.offer_project else None) or Listing("", [], {}, {})
         self._files = {f"{m.PROJECT_PREFIX}{file.path}/{file.sha256}": file for file in listing.files}
         self._verified: dict[str, tuple[int, ...]] = {}
         self.offer = m.ProjectOffer(
@@ -134,6 +137,7 @@ class OfferedProject:
             tuple(_withheld_lines(listing)),
             run_id(folder),
             listing.folder_modes,
+            tuple(outermost(job.send)),
         )
 
     def read(self, request: m.ReadFile) -> m.FileData | m.ProjectFileChanged:

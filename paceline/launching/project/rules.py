@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from pathlib import PurePosixPath
 
@@ -22,6 +22,12 @@ FETCHED_MARK = ".paceline-project"
 
 ROOT_MARKER = ".project-root"
 """The only dotfile that travels. Programs that use rootutils find their folder by it, and no tool executes it."""
+
+SENT = ".paceline-sent"
+"""The folder on a host that has the files of `--send`. It is beside the copies of the project, which link to them."""
+
+REPLACED = ".paceline-replaced"
+"""Holds the last version of each file that a host has written, and the first machine has replaced or deleted."""
 
 STARTED_IN = "PACELINE_STARTED_IN"
 """Holds the folder in which `join --fetch` was typed. Stage files stay there, so they outlast a changed project."""
@@ -45,6 +51,7 @@ class Reason(StrEnum):
     SPECIAL = "special or unreadable files"
     BAD_NAME = "unusable names"
     NEW = "new since the run began"
+    SENT = "sent separately"
     GENERATED = "runs, logs, caches or environments"
 
 
@@ -132,6 +139,20 @@ def _file_problems(files: Sequence[m.ProjectFile]) -> list[str]:
         elif file.nbytes < 0 or not re.fullmatch("[0-9a-f]{64}", file.sha256):
             problems[file.path] = "invalid size or hash"
     return [f"{path[:MAX_PATH_BYTES]} ({problem})" for path, problem in problems.items()]
+
+
+def is_below(path: str, folders: Iterable[str]) -> bool:
+    """Return whether a normalized path is one of the `folders`, or lies in one."""
+    return any(f"{path}/".startswith(f"{folder}/") for folder in folders)
+
+
+def outermost(paths: Collection[str]) -> list[str]:
+    """Return the paths that lie in no other one.
+
+    >>> outermost(["data/a", "data", "database"])
+    ['data', 'database']
+    """
+    return sorted({path for path in paths if not is_below(path, set(paths) - {path})})
 
 
 def printable(text: str) -> str:

@@ -7,13 +7,16 @@ the run's. The agent outlasts a dropped session, and the next session attaches t
 On the first machine, read in this order:
 
 - `remote_hosts.py` is what a launcher uses.
-- `login.py` starts `ssh`, and sends it the shell script of `find_python.py`.
-- `failures.py` turns what a failed login has printed into a cause and a fix.
-- `host_driver.py` serves one host for the life of the run, and dials it again.
+- `login.py` is one session, with the command of `options.py` and a shell script of `scripts.py`. `route.py` repeats one
+  that has dropped, and `failures.py` turns what a failed one has printed into a cause and a fix.
+- `preparation.py` looks for an environment with `find_python.py`. `setup/` builds one, and sends the data. `folders.py`
+  says where they go.
+- `host_driver.py` serves one host for the life of the run, and dials it again. `advice.py` says what one lacks.
 - `environment.py` chooses the variables that a host gets, and `questions.py` answers when its program reads one.
 
 Both ends share `messages.py`, and `tunnel.py`, which carries many connections over one session.
 
 On a host, `session.py` is what a login starts. It becomes the agent of `agent.py`, or attaches to the running one.
 `join_process.py` is the agent's `paceline join`, and `leftovers.py` ends what a crashed run has left.
+`built_environment.py` keeps a program's caches in paceline's folder.
 """

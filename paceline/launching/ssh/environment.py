@@ -27,9 +27,11 @@ class SharedEnvironment:
     Args:
         named: The variables of `--env`, which travel whatever they hold.
         in_scripts: The result of `names_in_scripts`.
+        python_path: The project's folders that the host imports from, beside those on PYTHONPATH.
     """
 
-    def __init__(self, named: Collection[str], in_scripts: Collection[str]) -> None:
+    def __init__(self, named: Collection[str], in_scripts: Collection[str], python_path: Sequence[str] = ()) -> None:
+        self._python_path = python_path
         self._values = dict(os.environ)
         self._named = named
         self._in_scripts = in_scripts
@@ -49,7 +51,7 @@ class SharedEnvironment:
             unread=[host_environ.digests_of(name) for name in settings if name not in early],
             secrets=[host_environ.digests_of(name) for name in secrets],
             in_scripts=sorted(name for name in self._in_scripts if name not in self._kinds),
-            python_path=_folders_in_project(self._values.get("PYTHONPATH", "")),
+            python_path=[*_folders_in_project(self._values.get("PYTHONPATH", "")), *self._python_path],
         )
 
     def answer(self, digests: Collection[str]) -> dict[str, tuple[str, str]]:

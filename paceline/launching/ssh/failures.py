@@ -1,15 +1,10 @@
 """Explain why a host cannot take part: each error names the host, the cause and the fix."""
 
-import json
 import re
 import shlex
-import sys
 from collections.abc import Sequence
-from importlib import metadata
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
 
-import paceline
 from paceline._version import __version__
 from paceline.config.hosts import SshHost
 from paceline.errors import (
@@ -30,6 +25,24 @@ SSH_FAILED = 255
 """ssh's own exit code. Any other is the remote command's."""
 
 MAX_QUOTED_CHARACTERS = 500
+
+FULL_DISK = "No space left on device|Disk quota exceeded|Wrote only \\d+ of"
+FULL_DISK_FIX = (
+    "free disk space there, as with `paceline clean --hosts {host}`, or name a larger disk with --remote-folder PATH"
+)
+
+REFUSALS: Sequence[tuple[str, str, str]] = (
+    (
+        "doesn't support PTY|(exec|shell) request failed|must have a tty",
+        "is a proxy that offers only a terminal, and runs no commands",
+        "use the machine's direct ssh address, as --hosts USER@IP:PORT. RunPod calls that SSH over exposed TCP, and "
+        "offers it for pods with a public IP address",
+    ),
+    ("Please login as the user", "does not let this user in", "name the user that it asks for, as --hosts USER@HOST"),
+    ("sftp connections only", "lets this account only copy files", "use an account with a shell"),
+    ("Password change required", "requires a new password", "run `{ssh}` once, and change it"),
+)
+"""Servers say these after a successful login, with any exit code: a pattern, the cause and the fix."""
 
 SSH_ERRORS: Sequence[tuple[str, type[PacelineError], str, str]] = (
     (
@@ -74,11 +87,15 @@ SSH_ERRORS: Sequence[tuple[str, type[PacelineError], str, str]] = (
 
 
 def login_error(host: SshHost, exit_code: int | None, printed: str) -> PacelineError:
-    """Explain a login that has ended, or timed out, without a report. `printed` is ssh's standard error."""
+    """Explain a login that has ended, or timed out, without a report. `printed` is its other output."""
     words = shlex.join(host.ssh_words)
-    lines = [line.strip() for line in printed.splitlines() if line.strip()]
-    said = f" ({printable(lines[-1])[:MAX_QUOTED_CHARACTERS]})" if lines else ""
-    if exit_code is None:
+    said = f" ({last_line(printed)})" if printed.strip() else ""
+    for pattern, cause, fix in REFUSALS:
+        if re.search(pattern, printed):
+            return ScriptError(f"{host.text} {cause}{said}", fix.format(ssh=f"ssh {words}"))
+    if re.search(FULL_DISK, printed):
+        return SaveError(f"the disk of {host.text} is full{said}", FULL_DISK_FIX.format(host=host.text))
+    if exit_code is None or exit_code < 0:
         fix = f"check that `ssh {words} true` returns at once, and that no start-up file of its shell waits for input"
         return AddressError(f"{host.text} has not answered in time{said}", fix)
     if exit_code != SSH_FAILED:
@@ -91,65 +108,25 @@ def login_error(host: SshHost, exit_code: int | None, printed: str) -> PacelineE
     return AddressError(f"cannot log in to {host.text}{said}", f"`ssh -v {words} true` shows where it fails")
 
 
+def last_line(printed: str) -> str:
+    """Return the end of a command's output, as an error may quote it."""
+    return printable(printed.strip().rpartition("\n")[2].strip())[:MAX_QUOTED_CHARACTERS]
+
+
 def environment_error(host: SshHost, named: str, found: Sequence[Found]) -> PacelineError:
-    """Explain that no Python fits. `named` is the job's `remote_python`, and `found` are those that were tried."""
-    other = "name another environment with --remote-python PATH"
-    usable = [each for each in found if each.version or not each.is_too_old]
-    if not usable:
-        what = f"{host.text} has no Python 3.14 or newer {f'at {named!r}' if named else 'in the usual places'}"
-        return VersionError(what, f"create an environment there and install paceline in it, or {other}")
-    best = max(usable, key=lambda each: bool(each.version or each.error))
-    python = printable(best.python)
-    version = printable(best.version)
+    """Explain why the job's `remote_python`, which is `named`, cannot serve. `found` has what it has reported."""
+    fix = "leave --remote-python out, and paceline builds an environment there"
+    if not found or (found[0].is_too_old and not found[0].version):
+        return VersionError(f"{host.text} has no Python 3.14 or newer at {named!r}", fix)
+    python = printable(found[0].python)
+    version = printable(found[0].version)
     if version and version != __version__:
         what = f"{host.text} has paceline {version} in {python}, and this machine has {__version__}"
-    elif best.error:
-        what = f"the paceline in {python} on {host.text} is incomplete or another build: {printable(best.error)}"
+    elif found[0].error:
+        what = f"the paceline in {python} on {host.text} is incomplete or another build: {printable(found[0].error)}"
     else:
-        what = f"{host.text} has no paceline in {python}{'' if named else ', nor in the other usual places'}"
-    install = install_command(host, python, _origin(), replaces=version == __version__)
-    return VersionError(what, f"install this version with `{install}`, or {other}")
-
-
-def install_command(host: SshHost, python: str, origin: str, replaces: bool = False) -> str:
-    """Return the command for this machine that installs its paceline on a host.
-
-    Args:
-        python: The interpreter on the host.
-        origin: What pip has installed here: a folder, a wheel or a requirement.
-        replaces: Whether the host has another build with the same version, which pip would keep.
-    """
-    steps = []
-    if origin.startswith("/"):  # On a package index, the name may be a stranger's, so the files come from here.
-        wheel = origin
-        if not origin.endswith((".whl", ".tar.gz")):
-            wheel = f"dist/paceline-{__version__}-py3-none-any.whl"
-            steps.append([sys.executable, "-m", "pip", "wheel", "--no-deps", "-w", "dist", origin])
-        user = f"{host.user}@" if host.user else ""
-        name = f"[{host.name}]" if ":" in host.name else host.name
-        steps.append(["scp", *(["-P", str(host.port)] if host.port else []), wheel, f"{user}{name}:"])
-        origin = f"./{Path(wheel).name}"
-    options = ["--force-reinstall", "--no-deps"] if replaces else []
-    steps.append(["ssh", *host.ssh_words, shlex.join([python, "-m", "pip", "install", *options, origin])])
-    return " && ".join(map(shlex.join, steps))
-
-
-def _origin() -> str:
-    """Return where this machine's paceline comes from, as an argument of `pip install`."""
-    source = Path(paceline.__file__).absolute().parents[1]
-    if (source / "pyproject.toml").is_file():
-        return str(source)
-    try:
-        recorded = json.loads(metadata.distribution("paceline").read_text("direct_url.json") or "{}")
-    except metadata.PackageNotFoundError:
-        return str(source)
-    if not recorded:  # It came from the index that this user has configured.
-        return f"paceline=={__version__}"
-    url = urlsplit(recorded["url"])
-    if url.scheme == "file":
-        return unquote(url.path)
-    repository = recorded.get("vcs_info")
-    return f"{repository['vcs']}+{recorded['url']}@{repository['commit_id']}" if repository else str(recorded["url"])
+        what = f"{host.text} has no paceline in {python}"
+    return VersionError(what, f"{fix}. Or install this machine's paceline in that one")
 
 
 def join_error(host: SshHost, exit_code: int, lines: Sequence[str], log: Path) -> PacelineError:

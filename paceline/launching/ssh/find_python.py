@@ -1,19 +1,17 @@
-"""Write the shell script that finds paceline's environment on a host, and starts `session.py` in it.
+"""Find an environment on a host that can serve the run, and start `session.py` in it."""
 
-The login shell gets only the words `sh -s`, which mean the same in every shell. The script arrives on standard input,
-so only POSIX quoting applies to its paths.
-"""
-
+import json
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from paceline._version import __version__
-from paceline.launching.ssh.messages import REPORT
-
-SESSION = "paceline.launching.ssh.session"
+from paceline.launching.ssh.login import Login
+from paceline.launching.ssh.messages import REPORT, Answer, Found, Ready
+from paceline.launching.ssh.scripts import SESSION, built_environment, script, word
+from paceline.launching.ssh.setup.installer import COMPLETE
 
 CONDA_FOLDERS = (
     "~/miniconda3", "~/anaconda3", "~/miniforge3", "~/mambaforge", "~/micromamba", "~/.conda", "/opt/conda",
@@ -30,41 +28,73 @@ try:
     found["version"] = paceline.__version__
     if paceline.__version__ == {__version__!r}:
         import {SESSION}
-        sys.exit(0)
+        from paceline.launching.ssh.setup.packages import first_difference
+        found["difference"] = first_difference(json.loads(sys.argv[1]))
+        if not found["difference"]:
+            sys.exit(0)
 except Exception as error:
     if "version" in found or getattr(error, "name", "") not in ("paceline", None):
         found["error"] = str(error)
 print("\\n" + {REPORT!r} + json.dumps(found))
 sys.exit(1)
 """
-"""Succeeds in a Python that has this version of paceline. Any other Python, however old, describes itself."""
+"""Succeeds in a Python that has this version of paceline and the packages of its argument. Any other Python, however
+old, describes itself."""
 
 
-def script(python: str, folder: str, arguments: Sequence[str]) -> str:
-    """Return the script. It reports each Python that does not fit, and `NotFound` after the last.
+def in_python(python: str, folder: str, arguments: Sequence[str]) -> str:
+    """Return the script that tries one interpreter or environment, whatever other packages it has.
 
     Args:
-        python: The only interpreter or environment to try. If it is empty, the usual places are searched.
         folder: The folder on the host that receives the project.
         arguments: Those of `session.py`.
     """
-    candidates = [f"try {_word(python)}"] if python else _search(folder)
+    return script(_trying([f"try {word(python)}"], {}, folder, arguments))
+
+
+def anywhere(software: str, identity: str, wanted: Mapping[str, str], folder: str, arguments: Sequence[str]) -> str:
+    """Return the script that tries the environment that paceline has built, and then the usual places.
+
+    Args:
+        software: The result of `folders.software_folder`.
+        identity, wanted: Those of this machine's `Inventory`.
+    """
+    built = [
+        f"built={built_environment(identity)}",
+        # A new container keeps a rented disk, but perhaps not the interpreter that the environment links to.
+        f'if [ -f "$built/{COMPLETE}" ] && [ -x "$built/bin/python" ]; then start "$built/bin/python"; fi',
+    ]
+    return script(_trying([*built, *_search(folder)], wanted, folder, arguments), software=software)
+
+
+def start_session(text: str, login: Login) -> Ready | list[Found]:
+    """Run one of these scripts. If it starts no session, return the Pythons that it has tried. Raises PacelineError."""
+    login.send(text)
+    found = []
+    while True:
+        match login.report():
+            case Ready() as ready:
+                return ready
+            case Found() as python:
+                found.append(python)
+            case Answer():
+                return found
+
+
+def _trying(commands: Sequence[str], wanted: Mapping[str, str], folder: str, arguments: Sequence[str]) -> str:
     lines = [
-        # The shell reads a whole group before it runs any of it, so nothing of the script is left for Python to read.
-        "{",
+        f'start() {{ exec "$1" -P -m {SESSION} {shlex.join([folder, *arguments])}; }}',
         "try() {",
         '  if [ -d "$1" ]; then set -- "$1/bin/python"; fi',
         '  case $1 in -*) set -- "./$1";; esac',
         '  command -v "$1" >/dev/null 2>&1 || return 0',
-        f'  "$1" -c {shlex.quote(PROBE)} </dev/null || return 0',
-        f'  exec "$1" -P -m {SESSION} {shlex.join([folder, *arguments])}',
+        f'  "$1" -B -c {shlex.quote(PROBE)} {shlex.quote(json.dumps(wanted))} </dev/null || return 0',
+        '  start "$1"',
         "}",
-        *candidates,
-        f"""printf '\\n%s\\n' '{REPORT}{{"type": "NotFound"}}'""",
-        "exit 1",
-        "}",
+        *commands,
+        "answer none fits",
     ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines)
 
 
 def _search(folder: str) -> list[str]:
@@ -73,23 +103,14 @@ def _search(folder: str) -> list[str]:
     alike += [f"{each}/{Path(sys.prefix).name}" for each in FOLDERS_OF_ENVIRONMENTS]
     # A command over ssh gets no login shell, whose start-up files may activate an environment.
     login_python = """"$("${SHELL:-sh}" -lc 'command -v python3' </dev/null 2>/dev/null | grep '^/' | tail -n 1)\""""
-    words = [*map(_word, dict.fromkeys(alike)), "python3", "python", login_python]
-    words += map(_word, (*VIRTUAL_ENVIRONMENTS, *CONDA_FOLDERS))
-    patterns = [f"{_word(each)}/*/bin/python" for each in FOLDERS_OF_ENVIRONMENTS]
+    words = [*map(word, dict.fromkeys(alike)), "python3", "python", login_python]
+    words += map(word, (*VIRTUAL_ENVIRONMENTS, *CONDA_FOLDERS))
+    patterns = [f"{word(each)}/*/bin/python" for each in FOLDERS_OF_ENVIRONMENTS]
     patterns += ['"$HOME"/*/.venv/bin/python']
-    return [*(f"try {word}" for word in words), f'for each in {" ".join(patterns)}; do try "$each"; done']
+    return [*(f"try {each}" for each in words), f'for each in {" ".join(patterns)}; do try "$each"; done']
 
 
 def _below_home(path: str) -> str:
     """Return the path as it would be in another user's home folder."""
     home = os.path.expanduser("~")
     return f"~/{os.path.relpath(path, home)}" if Path(path).is_relative_to(home) else path
-
-
-def _word(path: str) -> str:
-    """Quote a path for `sh`. Only a leading `~/` keeps its meaning.
-
-    >>> print(_word("~/my env"), _word("$(date)"))
-    "$HOME"/'my env' '$(date)'
-    """
-    return f'"$HOME"/{shlex.quote(path[2:])}' if path.startswith("~/") else shlex.quote(path)

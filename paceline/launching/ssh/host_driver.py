@@ -15,13 +15,15 @@ from pathlib import Path
 
 import msgspec
 
-from paceline.config.hosts import SshHost
 from paceline.errors import AddressError, Interrupted, PacelineError, StopRequested, Suspended, WorkerLost
 from paceline.launching.project.rules import printable
 from paceline.launching.ssh import failures, questions
+from paceline.launching.ssh.advice import Advice
 from paceline.launching.ssh.environment import SharedEnvironment
-from paceline.launching.ssh.login import LOGIN_S, Login
+from paceline.launching.ssh.login import Login
 from paceline.launching.ssh.messages import Attach, End, Join, JoinState, Output
+from paceline.launching.ssh.preparation import PreparedHost
+from paceline.launching.ssh.route import FIRST_DELAY_S, MAX_DELAY_S
 from paceline.launching.ssh.tunnel import Dropped, Tunnel
 from paceline.monitor.live.terminal_output import Screen
 from paceline.protocol.lifecycle.joined_devices import MAX_RESTARTS, RESTART_WINDOW_S
@@ -29,8 +31,8 @@ from paceline.utils.log import PREFIX
 
 logger = logging.getLogger(__name__)
 
-FIRST_DELAY_S = 0.5
-MAX_DELAY_S = 10.0
+FIRST_SILENCE_S = 30.0
+"""A new agent first tries the direct link, and may have to clean up after an earlier one."""
 
 REFUSED_DELAY_S = 120.0
 """The longest pause between logins that the host itself rejects. Frequent ones would get this address banned."""
@@ -54,7 +56,6 @@ class HostDriver:
     """Works in a thread of its own. Call `start`, and finally `finish` and `wait`.
 
     Args:
-        log_in: Returns a new login that is ready, or raises PacelineError. It gives up once its argument is set.
         connect: Opens a connection to the run.
         log: The file for the host's output.
 
@@ -66,20 +67,21 @@ class HostDriver:
 
     def __init__(
         self,
-        host: SshHost,
+        host: PreparedHost,
         attach: Attach,
         environment: SharedEnvironment,
-        log_in: Callable[[threading.Event], Login],
+        advice: Advice,
         connect: Callable[[], socket.socket],
         log: Path,
     ) -> None:
         self.is_wanted = True
         self.has_trained = False
         self.error: PacelineError | None = None
-        self._host = host
+        self._prepared = host
+        self._host = host.route.host
         self._attach = attach
         self._environment = environment
-        self._log_in = log_in
+        self._advice = advice
         self._connect = connect
         self._log = log
         self._output_bytes = 0
@@ -90,17 +92,19 @@ class HostDriver:
         self._has_answered = False
         self._has_asked = False
         self._is_lost = False
+        self._was_cut = False
+        """Whether a session has dropped since the latest join was started."""
         self._failure: PacelineError | None = None
         """How the join has ended, until the user has been told."""
         self._join_at_s = math.inf
         self._restarted_s: list[float] = []
         self._has_given_up = False
-        self._is_finishing = threading.Event()
+        self._is_finishing = host.route.is_cancelled
         self._end_at_s = math.inf
 
-    def start(self, login: Login) -> None:
+    def start(self) -> None:
         """Take over the first login."""
-        self._thread = threading.Thread(target=self._run, args=(login,), name="paceline-ssh", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="paceline-ssh", daemon=True)
         self._thread.start()
 
     def finish(self, grace_s: float) -> None:
@@ -111,14 +115,23 @@ class HostDriver:
     def wait(self) -> None:
         self._thread.join(max(0.0, self._end_at_s - time.monotonic()) + 2 * END_S)
 
-    def advice(self) -> str:
-        """Return the fix for this host's failure if it may lack a variable, and otherwise ""."""
-        return self._environment.advice("\n".join(list(self._lines)))
+    def advice(self, error: str = "", is_blamed: bool = True) -> str:
+        """Return the fix for a failure that may come from something that this host lacks, and otherwise "".
+
+        Args:
+            error: The run's own message.
+            is_blamed: Whether that names this host. Otherwise the machines have only found that they differ.
+        """
+        lines = [*list(self._lines), error]
+        fix = self._advice.for_failure(lines)
+        if is_blamed:
+            fix = fix or self._environment.advice("\n".join(lines))
+        return fix or ("" if self.has_trained and is_blamed else self._advice.guess())
 
     # Sessions ---------------------------------------------------------------------------------------------------------
 
-    def _run(self, first: Login) -> None:
-        login: Login | None = first
+    def _run(self) -> None:
+        login: Login | None = self._prepared.login
         while login is not None:
             with contextlib.closing(login):
                 try:
@@ -128,8 +141,8 @@ class HostDriver:
                     self._write_log(f"{login.printed}\n{PREFIX}the ssh session has ended: {dropped}\n".encode())
                     if self._is_finishing.is_set():
                         return
-                    if not self._has_answered:
-                        self.error = login.error()
+                    if not self._has_answered and not isinstance(error := login.error(), AddressError):
+                        self.error = error
                         return
                     self._on_dropped(dropped)
             login = self._redial()
@@ -139,9 +152,9 @@ class HostDriver:
         attach = msgspec.structs.replace(self._attach, output_bytes=self._output_bytes)
         login.send(msgspec.json.encode(attach) + b"\n")
         descriptor = login.sock.fileno()
-        # A new agent first tries the direct link, and may have to wait for an earlier one to end.
         connect_question = functools.partial(questions.connect, self._environment)
-        tunnel = Tunnel(os.dup(descriptor), os.dup(descriptor), LOGIN_S, self._connect, connect_question)
+        silence_s = max(FIRST_SILENCE_S, attach.silence_s)
+        tunnel = Tunnel(os.dup(descriptor), os.dup(descriptor), silence_s, self._connect, connect_question)
         with contextlib.closing(tunnel):
             while not self._is_done:
                 for message in tunnel.poll():
@@ -171,15 +184,21 @@ class HostDriver:
         if not self._is_lost:
             logger.warning("the ssh connection to %s has dropped (%s); dialling again", self._host.text, dropped)
         self._is_lost = True
+        self._was_cut = True
+        self._prepared.route.has_dropped = True
 
     def _redial(self) -> Login | None:
-        """Dial until the host answers. Return None once the run has ended."""
+        """Dial until the host answers. Return None once the run has ended, or cannot begin without this host."""
+        deadline_s = time.monotonic() + max(self._attach.reconnect_s, FIRST_SILENCE_S)
         delay_s = FIRST_DELAY_S
         explained = set()
         while not self._is_finishing.wait(delay_s):
             try:
-                return self._log_in(self._is_finishing)
+                return self._prepared.log_in_again()
             except (PacelineError, OSError) as error:
+                if isinstance(error, PacelineError) and not self.has_trained and time.monotonic() > deadline_s:
+                    self.error = error
+                    break
                 if type(error) not in explained and not self._is_finishing.is_set():
                     explained.add(type(error))
                     logger.warning("%s. The run keeps trying in the background", error)
@@ -212,11 +231,12 @@ class HostDriver:
         self._lines.extend(self._screen.end())
         error = failures.join_error(self._host, exit_code, self._lines, self._log)
         has_left = exit_code < 0 or exit_code in ORDERLY_CODES
-        if not has_left:
+        if not has_left and (self.has_trained or not self._was_cut):
             self._show_traceback()
         if not has_left and self.has_trained and self.is_wanted and (advice := self.advice()):
             logger.warning("%s has failed; %s", self._host.text, advice)
-        if self.has_trained or (self._has_joined and has_left):
+        # An outage breaks a join's first questions, and its program's downloads.
+        if self.has_trained or self._was_cut or (self._has_joined and has_left):
             self._restart_after(error)
         else:
             self._give_up(error)
@@ -247,6 +267,7 @@ class HostDriver:
             logger.warning("%s; starting it again (%d of %d)", failure.what, len(self._restarted_s), MAX_RESTARTS)
         self._lines.clear()
         self._has_asked = True
+        self._was_cut = False
         tunnel.send(Join())
 
     # Output -----------------------------------------------------------------------------------------------------------

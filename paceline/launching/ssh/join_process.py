@@ -60,6 +60,7 @@ class JoinProcess(Subprocess):
             "PYTHONUNBUFFERED": "1",
         }
         flags = ["--fetch", "--yes"] if attach.fetches else []
+        flags += [f"--devices={attach.devices}"] if attach.devices > 1 else []
         folder.mkdir(parents=True, exist_ok=True)
         super().__init__(
             [sys.executable, "-P", "-m", "paceline.cli", "join", *flags, "--", *attach.command],

@@ -18,10 +18,34 @@ class Found(msgspec.Struct, tag=True):
     is_too_old: bool = False
     error: str = ""
     """Why its paceline cannot be imported."""
+    difference: str = ""
+    """How its packages differ from the first machine's, although it has that version of paceline."""
 
 
-class NotFound(msgspec.Struct, tag=True):
-    """No Python on the host has this version of paceline."""
+class Answer(msgspec.Struct, tag=True):
+    """What a shell script says with `answer`."""
+
+    text: str
+
+
+class Progress(msgspec.Struct, tag=True):
+    """A sign of life from a long step. `text` says what it is doing, if that has changed."""
+
+    text: str = ""
+
+
+class Installed(msgspec.Struct, tag=True):
+    """How far `setup/installer.py` has come. The environment is complete unless it asks for one of these.
+
+    Attributes:
+        wheels: The packages that the first machine must send.
+        lacks_index: Whether to confirm that the installer should go on without a package index.
+        missing: Why each package that the complete environment lacks could not be had.
+    """
+
+    wheels: list[str] = []
+    lacks_index: bool = False
+    missing: dict[str, str] = {}
 
 
 class Failed(msgspec.Struct, tag=True):
@@ -33,14 +57,24 @@ class Failed(msgspec.Struct, tag=True):
 
 
 class Ready(msgspec.Struct, tag=True):
-    """The host waits for `Attach`. `name` is its own host name, by which the run's messages call it."""
+    """The host waits for `Attach`.
+
+    Attributes:
+        name: Its own host name, by which the run's messages call it.
+        folder_id: Is equal on hosts that share the folder.
+        devices: The number of its GPUs, or 1. Only a run's first login counts them.
+        missing: As in `Installed`.
+    """
 
     python: str
     folder: str
     name: str
+    folder_id: int = 0
+    devices: int = 1
+    missing: dict[str, str] = {}
 
 
-Report = Found | NotFound | Failed | Ready
+Report = Found | Answer | Progress | Installed | Failed | Ready
 
 
 class Variables(msgspec.Struct):
@@ -74,6 +108,7 @@ class Attach(msgspec.Struct):
         host_number: The host's position in `--hosts`, from 1.
         invitation: Has the addresses at which the run may be reached directly, and the token.
         command: What the host runs.
+        devices: The number of copies of the program that it starts. One leaves that to the command's own launcher.
         fetches: Whether the project is sent. Otherwise it is in the host's folder already.
         silence_s: A session that is silent for so long has dropped.
         output_bytes: How much of the join's output the first machine has.
@@ -83,6 +118,7 @@ class Attach(msgspec.Struct):
     host_number: int
     invitation: str
     command: list[str]
+    devices: int
     fetches: bool
     reconnect_s: float
     silence_s: float

@@ -2,38 +2,40 @@
 
 import contextlib
 import functools
-import hashlib
 import logging
 import os
 import re
 import socket
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
 
 from paceline.config.hosts import SshHost
-from paceline.errors import AuthError, JobError, PacelineError
+from paceline.config.validation import RANGES
+from paceline.errors import CheckFailed, DataError, JobError, PacelineError
 from paceline.job import Job
 from paceline.launching import socket_folder
 from paceline.launching.cluster.invitation import Invitation
+from paceline.launching.machine_options import count_gpus
 from paceline.launching.project import offer
 from paceline.launching.project.rules import printable
 from paceline.launching.project.shell_words import names_in_scripts
-from paceline.launching.ssh import find_python
+from paceline.launching.ssh.advice import Advice
 from paceline.launching.ssh.environment import SharedEnvironment, check_named
+from paceline.launching.ssh.folders import path_hash
 from paceline.launching.ssh.host_driver import HostDriver
 from paceline.launching.ssh.leftovers import AgentName
-from paceline.launching.ssh.login import Login
-from paceline.launching.ssh.messages import Attach, Ready
+from paceline.launching.ssh.messages import Attach
+from paceline.launching.ssh.preparation import Preparation, PreparedHost
+from paceline.launching.ssh.route import Route, for_all
 from paceline.links.transport.address import parse
 from paceline.store.run import run_id
 from paceline.utils.phrases import plural
 
 logger = logging.getLogger(__name__)
 
-PROJECTS = "~/paceline-projects"
 CONNECT_S = 2.0
+MAX_COPIES = int(RANGES["machines"][1])
 
 FINISH_S = 20.0
 """Once the first machine's program has finished, those on the hosts get this long to do the same."""
@@ -41,35 +43,36 @@ FINISH_S = 20.0
 STOP_S = 3.0
 """The same after a failure or a stop. They hear of that by themselves, and may have an error to show."""
 
-MAX_LOGINS = 8
-"""By default, the sshd of a shared jump host refuses more than ten logins at a time."""
-
 MIN_SILENCE_S = 4.0
 """A login takes long enough that a short `lease_s` should not cause one."""
 
 
 class RemoteHosts:
-    """Logs in to the job's hosts on entry, and ends their processes on exit. Without hosts, it does nothing.
+    """Prepares the job's hosts on entry, and ends their processes on exit. Without hosts, it does nothing.
 
     Call `start` once the run can be joined, and then `poll` regularly.
 
     Args:
         resume: The run folder, if the run is resumed.
+        logs: The folder for the hosts' output, in place of the run's.
+
+    Attributes:
+        copies: How many copies of the program each host starts. It is one, unless `use_gpus` has found more.
 
     Raises:
         PacelineError: On entry, if a host cannot take part. Nothing has been started then.
     """
 
-    def __init__(self, job: Job, resume: str = "") -> None:
+    def __init__(self, job: Job, resume: str = "", logs: Path | None = None) -> None:
+        self.copies: Sequence[int] = [1] * len(job.hosts)
         self._job = job
         self._resume = resume
+        self._logs = logs
         self._hosts = [SshHost.parse(text) for text in job.hosts]
-        self._folder = job.remote_folder or default_folder(Path.cwd(), job.offer_project)
-        self._logins: dict[SshHost, Login] = {}
-        """The first logins, until their drivers take them over."""
-        self._ready: dict[SshHost, Ready] = {}
+        self._prepared: dict[SshHost, PreparedHost] = {}
         self._drivers: dict[SshHost, HostDriver] = {}
-        self._project = _path_hash(Path.cwd())
+        self._python_path: list[str] = []
+        self._project = path_hash(Path.cwd())
         self._launch = ""
         self._live_launches: list[str] = []
         self._lock = contextlib.ExitStack()
@@ -80,48 +83,75 @@ class RemoteHosts:
         check_named(self._job.env)
         try:
             self._register_launch()
-            self._log_in_to_all()
+            self._prepare_all()
         except BaseException:
             self.close()
             raise
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        drivers = dict(self._drivers)
         self.close(FINISH_S if error is None else STOP_S)
         if isinstance(error, PacelineError):
-            blamed = (each for host, each in drivers.items() if self._is_named_in(error.what, host))
-            if advice := next(filter(None, map(HostDriver.advice, blamed)), ""):
-                error.fix = f"{advice}. Otherwise, {error.fix}" if error.fix else advice
+            self.add_advice(error)
+
+    def use_gpus(self, own: int | None, places: int | None, gpus_per_copy: int = 1) -> int:
+        """Give each GPU a copy of the program, here and on the hosts. Return the number of copies here.
+
+        Args:
+            own: The number here, if the user has given it.
+            places: The most copies that the run takes, if the user has limited them. They are spread evenly.
+        """
+        gpus = [own or count_gpus(), *(self._prepared[host].ready.devices for host in self._hosts)]
+        allowed = [gpus[0], *(min(count, self._job.remote_devices or count) for count in gpus[1:])]
+        most = [max(1, count // gpus_per_copy) for count in allowed]
+        counts = spread([own or 1, *self.copies], [own or most[0], *most[1:]], places or MAX_COPIES)
+        if max(gpus) > 1:
+            names = ["this machine", *(host.text for host in self._hosts)]
+            uses = zip(names, counts, gpus, strict=True)
+            said = [f"{min(count * gpus_per_copy, has)} of {has} on {name}" for name, count, has in uses if has > 1]
+            logger.info("GPUs that train: %s", ", ".join(said))
+        self.copies = counts[1:]
+        return counts[0]
+
+    def add_advice(self, error: PacelineError) -> None:
+        """Put a fix before the error's own if its cause may be something that a host lacks."""
+        blamed = [driver for host, driver in self._drivers.items() if self._is_named_in(error.what, host)]
+        suspects = blamed or (self._drivers.values() if isinstance(error, CheckFailed | DataError) else ())
+        if advice := next(filter(None, (each.advice(error.what, is_blamed=bool(blamed)) for each in suspects)), ""):
+            error.fix = f"{advice}. Otherwise, {error.fix}" if error.fix else advice
 
     def start(self, folder: Path, own: Invitation, advertised: Invitation) -> None:
-        """Start `paceline join` on each host.
+        """Start `paceline join` on each host. Only the first call counts.
 
         Args:
             folder: The run folder.
             own: How this machine reaches the run.
             advertised: How others might reach it without ssh.
         """
+        if self._drivers or not self._hosts:
+            return
         job = self._job
-        in_scripts = names_in_scripts(job.command, offer.offered_paths(folder)) if self._logins else set()
-        for host in list(self._logins):
-            environment = SharedEnvironment(job.env, in_scripts)
-            number = self._hosts.index(host) + 1
+        listing = offer.load(folder)
+        in_scripts = names_in_scripts(job.command, [file.path for file in listing.files] if listing else [])
+        for number, (host, copies) in enumerate(zip(self._hosts, self.copies, strict=True), 1):
+            prepared = self._prepared[host]
+            environment = SharedEnvironment(job.env, in_scripts, self._python_path)
             attach = Attach(
                 agent=str(AgentName(self._project, _short_run_id(folder), self._launch, str(number))),
                 host_number=number,
                 invitation=str(advertised),
                 command=remote_command(job.command),
+                devices=copies,
                 fetches=job.offer_project,
                 reconnect_s=min(job.reconnect_s, sys.float_info.max),  # JSON has no infinity.
                 silence_s=min(max(job.lease_s, MIN_SILENCE_S), sys.float_info.max),
                 variables=environment.at_start(),
             )
             name = re.sub(r"[^\w.@-]+", "-", host.text).strip("-")
-            log_in = functools.partial(self._log_in_again, host)
-            connect = functools.partial(_connect, own.address)
-            driver = HostDriver(host, attach, environment, log_in, connect, folder / "log" / f"host-{name}.log")
-            driver.start(self._logins.pop(host))
+            log = (self._logs or folder / "log") / f"host-{name}.log"
+            advice = Advice(job, host.text, prepared.ready, listing)
+            driver = HostDriver(prepared, attach, environment, advice, functools.partial(_connect, own.address), log)
+            driver.start()
             self._drivers[host] = driver
 
     def poll(self, is_open: bool, has_trained: bool) -> PacelineError | None:
@@ -134,13 +164,13 @@ class RemoteHosts:
 
     def close(self, grace_s: float = 0.0) -> None:
         """End all remote processes. Programs that have joined get `grace_s` to end by themselves."""
-        while self._logins:
-            self._logins.popitem()[1].close()
+        for host, prepared in self._prepared.items():
+            if host not in self._drivers:
+                prepared.login.close()
         for driver in self._drivers.values():
             driver.finish(grace_s)
-        for host in list(self._drivers):
-            self._drivers[host].wait()
-            del self._drivers[host]
+        for driver in self._drivers.values():
+            driver.wait()
         self._lock.close()
 
     def _register_launch(self) -> None:
@@ -152,49 +182,28 @@ class RemoteHosts:
 
     def _is_named_in(self, text: str, host: SshHost) -> bool:
         """The run's own messages call a host by its host name, and those about ssh as the user has typed it."""
-        names = (host.text, self._ready[host].name)
+        names = (host.text, self._prepared[host].ready.name)
         return any(re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w-])", text) for name in names)
 
-    def _log_in_to_all(self) -> None:
-        """Log in to all hosts at once without prompts, and then one by one to those that need the user."""
-        is_cancelled = threading.Event()
-        with ThreadPoolExecutor(MAX_LOGINS) as pool:
-            try:
-                attempts = {host: pool.submit(self._log_in_first, host, is_cancelled) for host in self._hosts}
-                for host, attempt in attempts.items():
-                    try:
-                        try:
-                            attempt.result()  # A login has its own time limit.
-                        except AuthError:
-                            if not _has_terminal():
-                                raise
-                            self._log_in_first(host, is_cancelled, may_prompt=True)
-                    except PacelineError as error:
-                        raise self._with_way_around(host, error) from None
-            finally:
-                is_cancelled.set()
-        for host in self._hosts:
-            ready = self._ready[host]
-            name = host.text if ready.name == host.name else f"{host.text} ({printable(ready.name)})"
-            logger.info("%s runs %s in %s", name, printable(ready.python), printable(ready.folder))
-
-    def _log_in_first(self, host: SshHost, is_cancelled: threading.Event, may_prompt: bool = False) -> None:
+    def _prepare_all(self) -> None:
         run = _short_run_id(Path(self._resume)) if self._resume else ""
-        script = find_python.script(self._job.remote_python, self._folder, [self._project, run, *self._live_launches])
-        self._logins[host], self._ready[host] = self._log_in(host, script, is_cancelled, may_prompt)
+        preparation = Preparation(self._job, [self._project, run, *self._live_launches])
+        self._python_path = preparation.inventory.project_folders() if preparation.inventory else []
 
-    def _log_in_again(self, host: SshHost, is_cancelled: threading.Event) -> Login:
-        script = find_python.script(self._ready[host].python, self._folder, [])
-        return self._log_in(host, script, is_cancelled, may_prompt=False)[0]
+        def prepare(route: Route) -> None:
+            host = route.host
+            try:
+                self._prepared[host] = prepared = preparation.log_in(route)
+                ready = prepared.ready
+                name = host.text if ready.name == host.name else f"{host.text} ({printable(ready.name)})"
+                logger.info("%s runs %s in %s", name, printable(ready.python), printable(ready.folder))
+                preparation.send_data(prepared)
+            except PacelineError as error:
+                raise self._with_way_around(host, error) from None
 
-    def _log_in(
-        self, host: SshHost, script: str, is_cancelled: threading.Event, may_prompt: bool
-    ) -> tuple[Login, Ready]:
-        with contextlib.ExitStack() as on_error:
-            login = on_error.enter_context(contextlib.closing(Login(host, may_prompt)))
-            ready = login.wait_until_ready(script, self._job.remote_python, is_cancelled)
-            on_error.pop_all()
-        return login, ready
+        routes = [Route(host, self._job.reconnect_s) for host in self._hosts]
+        for_all(routes, prepare)
+        for_all(routes, lambda route: self._prepared[route.host].refresh())
 
     def _with_way_around(self, host: SshHost, error: PacelineError) -> PacelineError:
         """Add how a resumed run continues without this host."""
@@ -206,29 +215,33 @@ class RemoteHosts:
         return type(error)(error.what, fix)
 
 
-def check_places(job: Job, started: int) -> None:
-    """Raise JobError unless the job suits the `started` copies of its program, here and on the hosts."""
+def spread(fewest: Sequence[int], most: Sequence[int], places: int) -> list[int]:
+    """Return how many of the `places` each machine fills, between its `fewest` and its `most`.
+
+    >>> spread([1, 1], [2, 8], 64), spread([1, 1], [2, 8], 3), spread([1, 1, 1], [1, 4, 4], 6)
+    ([2, 8], [2, 1], [1, 3, 2])
+    """
+    counts = list(fewest)
+    while sum(counts) < places and (roomy := [index for index, count in enumerate(counts) if count < most[index]]):
+        counts[min(roomy, key=counts.__getitem__)] += 1
+    return counts
+
+
+def check_places(job: Job, started: int, may_grow: bool = False) -> None:
+    """Raise JobError unless the job suits the `started` copies of its program, here and on the hosts.
+
+    Args:
+        may_grow: Whether the GPUs have yet to be counted.
+    """
     fewest = job.workers * (job.fewest_machines or job.machines)
     most = job.max_workers * job.machines
     flag = "--machines" if job.machines > 1 else "--workers"
     starts = f"this machine and --hosts {','.join(job.hosts)} start {started} copies of the program"
     if started > most:
         raise JobError(f"{starts}, but the run has only {plural(most, 'place')}", f"leave {flag} out, or raise it")
-    if started < fewest and not job.listen:
-        fix = f"leave {flag} out, name more hosts, or add --listen so that other machines can join"
-        raise JobError(f"{starts}, but the run needs {fewest}", fix)
-
-
-def default_folder(project: Path, is_sent: bool) -> str:
-    """Return the folder on the hosts. A project that is not sent is expected at the same path there."""
-    if not is_sent:
-        return str(project)
-    name = "-".join(re.findall(r"\w+", project.name[:40], re.ASCII)) or "project"
-    return f"{PROJECTS}/{name}-{_path_hash(project)}"
-
-
-def _path_hash(project: Path) -> str:
-    return hashlib.sha256(os.fsencode(project)).hexdigest()[:8]
+    if started < fewest and not (job.listen or may_grow):
+        fix = "ask for fewer, name more hosts, or add --listen so that other machines can join"
+        raise JobError(f"{starts}, one for each GPU, but the run needs {fewest}", fix)
 
 
 def _short_run_id(folder: Path) -> str:
@@ -241,10 +254,6 @@ def remote_command(command: list[str]) -> list[str]:
     is_own_python = os.path.basename(first).startswith("python") and os.sep in first
     is_own_python = is_own_python and os.path.dirname(os.path.abspath(first)) == os.path.dirname(sys.executable)
     return ["python" if is_own_python else first, *rest]
-
-
-def _has_terminal() -> bool:
-    return os.isatty(0) and os.isatty(2)
 
 
 def _connect(address: str) -> socket.socket:

@@ -1,12 +1,13 @@
 """What a login runs on a host: `python -m paceline.launching.ssh.session FOLDER [PROJECT RUN LAUNCH...]`.
 
-A run's first login ends the leftovers of crashed runs, and checks the folder. Each login reports `Ready`, and reads
-`Attach`. The first session of a run then becomes its agent. A later one passes its standard input and output to that
-agent, through a Unix socket that only this user can reach.
+A run's first login ends the leftovers of crashed runs, checks the folder and counts the GPUs. Each login reports
+`Ready`, and reads `Attach`. The first session of a run then becomes its agent. A later one passes its standard input
+and output to that agent, through a Unix socket that only this user can reach.
 
 Only the first login has the further arguments, which are those of `leftovers.end_agents`.
 """
 
+import contextlib
 import errno
 import os
 import select
@@ -14,18 +15,22 @@ import socket
 import stat
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from paceline.errors import PacelineError, SaveError
-from paceline.launching.ssh import leftovers
+from paceline.launching.machine_options import count_gpus
+from paceline.launching.ssh import built_environment, leftovers
 from paceline.launching.ssh.agent import Agent
 from paceline.launching.ssh.messages import REPORT, Attach, Failed, Ready, Report
 
-ATTACH_S = 1800.0
-"""How long the first machine may take to log in to the other hosts, and to start the run."""
+ATTACH_S = 24 * 3600.0
+"""How long the first machine may take to prepare the other hosts, and to start the run."""
 
+FOLDER_TRIES = 5
 HAND_OVER_S = 15.0
 TRIAL_BYTES = 1 << 20
 POLL_S = 1.0
@@ -33,16 +38,19 @@ POLL_S = 1.0
 
 def main(folder_text: str, *at_first_login: str) -> int:
     folder = Path(os.path.expanduser(folder_text)).absolute()
+    ready = Ready(sys.executable, str(folder), socket.gethostname(), missing=built_environment.enter())
     try:
-        sockets = _socket_folder()
         if at_first_login:  # A later login must reach the agent even if the disk has filled up since.
             project, run, *live_launches = at_first_login
-            leftovers.end_agents(sockets, project, run, live_launches)
+            with _socket_folder() as sockets:
+                leftovers.end_agents(sockets, project, run, live_launches)
             _check_writable(folder)
+            ready.folder_id = folder.stat().st_ino
+            ready.devices = count_gpus()
     except PacelineError as error:
         _report(Failed(type(error).__name__, error.what, error.fix))
         return 1
-    _report(Ready(sys.executable, str(folder), socket.gethostname()))
+    _report(ready)
     attach = _read_attach()
     if attach is None:
         return 1
@@ -53,10 +61,11 @@ def main(folder_text: str, *at_first_login: str) -> int:
         os.dup2(nothing.fileno(), 0)
         os.dup2(nothing.fileno(), 1)
 
-    path = sockets / attach.agent
-    if not _hand_over(path, attach, reader, writer):
-        leftovers.clean_up_after(path)  # This host's last agent may have been killed.
-        Agent(attach, folder, path).run(reader, writer)
+    with _socket_folder() as sockets:
+        path = sockets / attach.agent
+        if not _hand_over(path, attach, reader, writer):
+            leftovers.clean_up_after(path)  # This host's last agent may have been killed.
+            Agent(attach, folder, path).run(reader, writer)
     return 0
 
 
@@ -77,20 +86,42 @@ def _check_writable(folder: Path) -> None:
         raise SaveError(f"cannot write to {folder}: {error.strerror}", fix) from None
 
 
-def _socket_folder() -> Path:
-    """Return this user's folder for agents. It is not in the home folder, which hosts may share. Raises SaveError."""
-    fix = "free disk space there, or set TMPDIR there to a folder of your own"
+@contextlib.contextmanager
+def _socket_folder() -> Iterator[Path]:
+    """Provide this user's folder for agents, which the last session removes. Raises SaveError.
+
+    It is not in the home folder, which hosts may share.
+    """
     try:
         folder = Path(tempfile.gettempdir(), f"paceline-ssh-{os.geteuid()}")
-        folder.mkdir(mode=0o700, exist_ok=True)
-        status = folder.lstat()
+        mark = _keep(folder)
     except OSError as error:
+        fix = "free disk space there, or set TMPDIR there to a folder of your own"
         raise SaveError(f"cannot create a temporary folder: {error.strerror}", fix) from None
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        raise SaveError(
-            f"other users have access to {folder}", "remove it, or set TMPDIR there to a folder of your own"
-        )
-    return folder
+    try:
+        yield folder
+    finally:
+        with contextlib.suppress(OSError):
+            mark.unlink()
+            for other in folder.glob("session.*"):
+                if not psutil.pid_exists(int(other.suffix[1:])):
+                    other.unlink(missing_ok=True)
+            folder.rmdir()
+
+
+def _keep(folder: Path) -> Path:
+    """Create the folder, and an empty file that keeps another session from removing it. Raises SaveError or OSError."""
+    mark = folder / f"session.{os.getpid()}"
+    for _ in range(FOLDER_TRIES):
+        with contextlib.suppress(FileNotFoundError):
+            folder.mkdir(mode=0o700, exist_ok=True)
+            status = folder.lstat()
+            if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
+                fix = "remove it, or set TMPDIR there to a folder of your own"
+                raise SaveError(f"other users have access to {folder}", fix)
+            mark.touch()
+            return mark
+    raise FileNotFoundError(errno.ENOENT, "it keeps being removed")
 
 
 def _read_attach() -> Attach | None:

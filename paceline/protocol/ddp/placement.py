@@ -1,6 +1,6 @@
 """Decide which ranks each node of `--ddp` gets, so that a rank finds the files that it has written before."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from paceline.errors import NoPlace
 from paceline.protocol.messages.ddp import NodeState
@@ -13,13 +13,11 @@ class Placement:
     After that no node's ranks change, and a new node can only fill a gap.
 
     Args:
-        hosts: The number of hosts in `--hosts`.
-        host_ranks: The number of ranks that each of them is expected to offer.
+        host_ranks: The number of ranks that each host of `--hosts` is expected to offer.
     """
 
-    def __init__(self, workers: int, hosts: int = 0, host_ranks: int = 1) -> None:
+    def __init__(self, workers: int, host_ranks: Sequence[int] = ()) -> None:
         self.workers = workers
-        self._hosts = hosts
         self._host_ranks = host_ranks
         self._given: dict[str, tuple[NodeState, range]] = {}
         """By id, each node that has ever had ranks. It is empty until the first attempt starts."""
@@ -32,8 +30,8 @@ class Placement:
         """Find room for a new node beside the `others`, which stay. Raises NoPlace."""
         free = self.workers - sum(each.ranks for each in others)
         if not self._given and not state.host_number:
-            awaited = self._hosts - sum(1 for each in others if each.host_number)
-            free -= awaited * self._host_ranks
+            present = {each.host_number for each in others}
+            free -= sum(ranks for number, ranks in enumerate(self._host_ranks, 1) if number not in present)
         if free <= 0:
             raise NoPlace("the run's other ranks belong to its --hosts", "start it with more --workers")
         if not 0 < state.ranks <= free:

@@ -28,6 +28,7 @@ class ProjectOffer(Message, tag="ProjectOffer"):
 
     `command` is the job's. If that is empty, `script` has the train function and its arguments. `withheld` has lines of
     text that say what stays on the serving machine. `folder_modes` has the permission bits of the files' folders.
+    `sent` has the paths of `--send`, which the hosts of `--hosts` have received already.
     """
 
     name: str = ""
@@ -37,6 +38,7 @@ class ProjectOffer(Message, tag="ProjectOffer"):
     withheld: tuple[str, ...] = ()
     run: str = ""
     folder_modes: dict[str, int] = field(default_factory=dict)
+    sent: tuple[str, ...] = ()
 
 
 class ProjectFileChanged(Message, tag="ProjectFileChanged"):

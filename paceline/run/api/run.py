@@ -65,7 +65,6 @@ def program_launcher(
     """
     # `paceline join` starts its program sooner without these.
     from paceline.launching.cluster import requeue
-    from paceline.launching.ssh.remote_hosts import check_places
     from paceline.run.api.serve import with_default_saving
     from paceline.run.launcher.launcher import Launcher, check_process_count
     from paceline.run.launcher.local_programs import LocalPrograms
@@ -80,9 +79,7 @@ def program_launcher(
         raise JobError(error.what.replace(f'listen = "{invitation.LISTEN}"', "`paceline run`"), error.fix) from None
     places = job.workers * job.machines
     count = (machine.devices or 1) if job.listen or job.hosts else places
-    if job.hosts:
-        check_places(job, count + len(job.hosts))
-    elif machine.devices and not (job.listen and count <= places):
+    if machine.devices and not (job.hosts or (job.listen and count <= places)):
         fix = "add --listen and enough --machines. Without --listen, all of them run here and take the GPUs in turn"
         raise JobError(f"--devices offers {machine.devices} of this host's GPUs to a run with {places} places", fix)
     check_process_count(count, job.shards)

@@ -1,36 +1,61 @@
 """Derive a job's number of machines or workers from its `hosts`."""
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
+from typing import Any
 
 from paceline import job as jobs
+from paceline.config import parallel
 from paceline.errors import JobError
 from paceline.job import Job
 from paceline.launching.cluster.invitation import LISTEN
 
+NUMBERS = {"machines", "workers", "most_workers"}
 
-def with_hosts(job: Job, named: Set[str], devices: int, is_stored: bool) -> Job:
+
+def fixed_places(job: Job, named: Set[str], is_stored: bool) -> int | None:
+    """Return the most copies of the program that the job takes, or None if their number follows the GPUs.
+
+    The arguments are those of `with_hosts`.
+    """
+    has_way = job.machines > 1 and not job.parallel.automatic
+    keeps_number = is_stored and (bool(job.listen) or "hosts" not in named)
+    return job.max_workers * job.machines if named & NUMBERS or has_way or keeps_number else None
+
+
+def machines_of_way(settings: Mapping[str, Any]) -> int:
+    """Return the number of machines that a way in these settings spans, such as `turns = 2,1,1`, or else 1."""
+    short = {key: value for key, value in settings.items() if jobs.is_parallel_key(key)}
+    given = parallel.given_settings(settings.get("parallel")) | parallel.given_settings(short)
+    way = parallel.Parallel(**{key: given[key] for key in ("turns", "shares", "pipeline") if key in given})
+    return max(len(way.turns), len(way.shares), way.pipeline)
+
+
+def with_hosts(job: Job, named: Set[str], count: int, is_stored: bool) -> Job:
     """Fill in what `hosts` implies: the offer of the project, and the number of machines, or a resumed run's workers.
 
     Args:
         named: The settings that the user has given with this command. They stay as they are.
-        devices: The number of copies of the program on this machine.
+        count: The number of copies of the program, here and on the hosts.
         is_stored: Whether the other settings come from the run that is resumed.
 
     Raises:
         JobError: A setting has no effect, or contradicts the number of hosts.
     """
-    unused = sorted(named & {"remote_python", "remote_folder", "env"})
+    unused = sorted(named & {"remote_python", "remote_folder", "remote_devices", "send", "env"})
     if unused and not (job.hosts or is_stored):
         raise JobError(f"{unused[0]} = {getattr(job, unused[0])!r} without hosts", "add --hosts, or leave it out")
     if not job.hosts and not (is_stored and "hosts" in named):
         return job
     if "hosts" in named:
         job = _with_new_hosts(job, named, is_stored)
+    if job.send and job.hosts and not job.offer_project:
+        raise JobError(
+            "--send with --no-offer-project", "leave one out: the files go into the host's copy of the project"
+        )
     if job.ddp:  # Its ranks also depend on the command's launcher.
         return job
 
-    count = devices + len(job.hosts)
-    if named & {"machines", "workers", "most_workers"}:
+    if named & NUMBERS:
         # The user's number holds. But without `listen`, a range cannot grow beyond the hosts.
         is_too_wide = job.has_elastic_machines and job.fewest_machines <= count < job.machines
         return _recounted(job, count) if is_too_wide and job.hosts and not job.listen else job
