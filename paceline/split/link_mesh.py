@@ -144,6 +144,7 @@ class LinkMesh(RankMesh):
     Attributes:
         peers: The other ranks.
         machines: The machine number of each rank.
+        host_ids: The `transport.host()` of each rank, or "" where that is unknown.
         listeners: By topic, a function that takes each message and its machine at once, in the links' thread.
         waits: The number of control operations in which this rank needed another rank's value.
         gathers: The number of those in which it needed every rank's.
@@ -171,12 +172,14 @@ class LinkMesh(RankMesh):
         links: PeerLinks,
         device: torch.device,
         first_failure: FirstFailure | None = None,
+        host_ids: Sequence[str] = (),
     ) -> None:
         super().__init__(parallel, rank, device, first_failure)
         self.links = links
         self.spans_hosts = True
         self.peers = [peer for peer in range(self.size) if peer != rank]
         self.machines = list(range(self.size))
+        self.host_ids = list(host_ids) or [""] * self.size
         self.listeners: dict[str, Callable[[int, Bytes], object]] = {}
         self.waits = 0
         self.gathers = 0
@@ -318,6 +321,7 @@ class LinkMesh(RankMesh):
         parallel = dataclasses.replace(self.parallel, pipeline=len(ranks))
 
         self.machines = machines
+        self.host_ids = [self.host_ids[rank] for rank in ranks]
         self.rank = own_rank
         self.size = len(ranks)
         self.parallel = parallel

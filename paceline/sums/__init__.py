@@ -4,6 +4,7 @@ Read the modules in this order:
 
 1. `peer_sum.py` is the sum: it encodes, sends and adds buckets. `schedule.py` says who adds which slice, and where the
    buckets end. `peers.py` is the transport that it needs.
+   Where hosts have several ranks, `host_sum.py` adds within each host first, as `hosts.py` arranges it.
 2. `compression.py` is the state that lasts between sums and goes into checkpoints: the codec, and `residuals.py`.
    The codecs themselves are in `paceline.codecs`, whose `sums.py` applies one to a bucket.
 3. `group_sum.py` is the transport over the collectives of a `group.py`, for workers and DDP. That of machines is

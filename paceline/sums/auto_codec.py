@@ -12,6 +12,7 @@ from paceline.costs import late_sums
 from paceline.costs.codecs import BITS, HINT_SAVING, most_bits
 from paceline.costs.late_sums import Lateness
 from paceline.costs.units import Seconds
+from paceline.sums.hosts import Hosts
 
 EARLY_STEPS = 2
 """Each of the first steps decides alone, because an exact sum may take many times as long as the computing."""
@@ -57,6 +58,7 @@ class AutoCodec:
         step_s_by_codec: The latest prediction of a step under each codec.
         judged: The times behind that prediction, if the latest step has led to it.
         bucket_bytes: If the buckets are large, as DDP's are, their uncompressed sizes in the order of sending.
+        hosts: The hosts, if a sum on time adds within each of them first. A late sum does not, and so sends more.
     """
 
     def __init__(self, sent_bytes: Mapping[str, float], overlapping: Container[str] = ()) -> None:
@@ -66,6 +68,7 @@ class AutoCodec:
         self.step_s_by_codec: dict[str, float] = {}
         self.judged: Sequence[SumTimes] = ()
         self.bucket_bytes: Sequence[int] = ()
+        self.hosts: Hosts | None = None
         self.steps = 0
         self._recent = deque[Sequence[SumTimes]](maxlen=WINDOW_STEPS)
         self._exact_sending_s = 0.0
@@ -138,6 +141,8 @@ class AutoCodec:
         """Return the mildest late sum and its step. `is_late` says whether the given steps have had such a sum."""
         phases = 2 if len(by_member) > 2 else 1
         s_per_byte = slowdown * phases * max(each.link_s_per_byte for each in by_member)
+        if self.hosts is not None and not is_late:
+            s_per_byte *= self.hosts.saving
         coding_s = 0.0 if is_late else self.sent_bytes["none"] * CODING_S_PER_BYTE
         compute_s = max(each.compute_s - each.sending_s for each in by_member) + coding_s
         link_s_by_codec = {codec: nbytes * s_per_byte for codec, nbytes in self.sent_bytes.items()}

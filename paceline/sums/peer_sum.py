@@ -105,6 +105,10 @@ class PeerSum:
             buckets.setdefault((tensor.dtype, tensor.device, is_compressed), {})[index] = tensor
         return list(buckets.values())
 
+    def keep_exact(self, indices: Iterable[int]) -> None:
+        """Treat these leaves' terms as sparse from now on, although they are given as dense tensors."""
+        self._sparse.update(indices)
+
     def _is_compressed(self, index: int) -> bool:
         if self._compression is None or index in self._sparse:
             return False
@@ -137,10 +141,11 @@ class PeerSum:
         self._outdate(arrived)
         own = self._own_parts
         complete = (own.keys() - self._sent_sums.keys()).intersection(*held.values())
-        ready = [index for index in complete if all(_fit(own[index], each[index]) for each in held.values())]
+        ready = [index for index in complete if all(fit(own[index], each[index]) for each in held.values())]
         if sum(own[index].nbytes for index in ready) >= min_part_bytes(self._peers.size, self._sent_share):
             terms = {**held, self._peers.rank: own}
-            self._send_sums(_add([{index: terms[rank][index] for index in ready} for rank in sorted(terms)]))
+            by_rank = [{index: terms[rank][index] for index in ready} for rank in sorted(terms)]
+            self._send_sums(add_in_order(by_rank))
 
     def _outdate(self, indices: Iterable[int]) -> None:
         for index in self._sent_sums.keys() & indices:
@@ -221,7 +226,7 @@ class PeerSum:
         remaining = [{index: part for index, part in each.items() if index not in self._sent_sums} for each in by_rank]
         for rank, parts in enumerate(remaining):
             _weigh(parts, shares, rank)
-        sums = _add(remaining, in_place=True)
+        sums = add_in_order(remaining, in_place=True)
 
         # Only other ranks have a term for these.
         missing = {index: sums[index].new_empty(self._leaves[index].numel()) for index in sums if index not in totals}
@@ -319,12 +324,12 @@ class PeerSum:
         self._payloads.clear()
 
 
-def _fit(own: Tensor, other: Tensor) -> bool:
-    """A term that has arrived for a discarded sum may have been cut in another way, or be on another device."""
+def fit(own: Tensor, other: Tensor) -> bool:
+    """Return whether two terms can be added. That of a discarded sum may be cut differently, or on another device."""
     return own.shape == other.shape and own.dtype == other.dtype and own.device == other.device
 
 
-def _add(by_rank: Sequence[Tensors], in_place: bool = False) -> Tensors:
+def add_in_order(by_rank: Sequence[Tensors], in_place: bool = False) -> Tensors:
     """Add the ranks' tensors in their order, which makes the last bits independent of which message arrives first.
 
     Without `in_place`, all ranks have the same leaves, and their tensors stay as they are.

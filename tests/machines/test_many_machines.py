@@ -31,10 +31,12 @@ TIMEOUT_S = 60
 class Network:
     """Runs machines as threads. Each link keeps its order, and the links take random turns."""
 
-    def __init__(self, size):
+    def __init__(self, size, host_ids=()):
         self.sent, self.received, self.sent_bytes, self.received_bytes = (Counter() for _ in range(4))
+        self.link_bytes = Counter()
+        """By source and target."""
         parallel, device = Parallel(pipeline=size), torch.device("cpu")
-        self._meshes = [LinkMesh(parallel, rank, Links(self, rank), device) for rank in range(size)]
+        self._meshes = [LinkMesh(parallel, rank, Links(self, rank), device, None, host_ids) for rank in range(size)]
         self._queues, self._changed = defaultdict(deque), threading.Condition()
 
     def post(self, source, target, topic, payload):
@@ -43,6 +45,7 @@ class Network:
             self.received[target] += 1
             self.sent_bytes[source] += len(payload)
             self.received_bytes[target] += len(payload)
+            self.link_bytes[source, target] += len(payload)
             self._queues[source, target].append((topic, bytes(payload)))
             self._changed.notify()
 
@@ -299,7 +302,7 @@ def test_sums_leave_during_the_backward_pass_and_are_replaced_if_one_more_follow
                 mesh.barrier("the others' passes")
             with total.collecting(leaves, is_last=sends_early):
                 one_pass(10 * step + mesh.rank, leaves)
-            early |= total._sum._sent_sums.keys()
+            early |= total._exchange.sum._sent_sums.keys()
             if not mesh.is_leader:
                 mesh.barrier("the others' passes")
             if has_another_pass and mesh.rank == 1:

@@ -23,6 +23,7 @@ from paceline.split.sharing.shared_model import SharedModel
 from paceline.split.whole.scope import using_shards
 from paceline.sums.auto_codec import EARLY_STEPS, AutoCodec, SumTimes, hint_line, late_line, on_time_line, switch_line
 from paceline.sums.compression import Compression
+from paceline.sums.hosts import Hosts
 from paceline.sums.late_sum import KEPT_WEIGHTS
 from paceline.sums.schedule import slice_count
 
@@ -143,6 +144,7 @@ class SumCompression:
         if not (self._may_compress and self._is_replicated() and any(each.link_s_per_byte for each in by_rank)):
             return
         auto = self._auto
+        auto.hosts = Hosts.find(self._mesh.host_ids)
         self._measure_sizes()
         codec = auto.propose(by_rank)
         if not self._is_automatic:

@@ -148,7 +148,7 @@ class MachineGroup(GroupLifetime):
         size = len(roster.hosts)
         self.failure.memory.may_grow = size < self._job.machines
         parallel = dataclasses.replace(jobs.for_group(self._job, size).parallel, pipeline=size)
-        self.mesh = LinkMesh(parallel, roster.rank, self.links, device, self.failure)
+        self.mesh = LinkMesh(parallel, roster.rank, self.links, device, self.failure, roster.hosts)
         self.mesh.on_leaving = self._on_leaving
         self.mesh.meetings.on_dismissed = self._on_dismissed
         self.mesh.meetings.absent_s = self.links.paused_s

@@ -8,8 +8,8 @@ Read the modules in this order:
 2. `placement.py` records which ranks hold each weight, within the limits of `memory.py`. `moves.py` and
    `stage_attributes.py` change that.
 3. `gradients.py` lets `backward()` leave work for later, where `delays.py` allows it.
-   `gradient_sums.py` adds the ranks' terms. On joined machines, `link_sum.py` gives them to `paceline.sums`,
-   whose buckets `link_peers.py` carries and `link_meter.py` times.
+   `gradient_sums.py` adds the ranks' terms. On joined machines, `link_sum.py` collects them, and `link_exchange.py`
+   gives them to `paceline.sums`, whose buckets `link_peers.py` carries and `link_meter.py` times.
 4. `outputs.py` gives all machines the output that one has computed. It travels by `deliveries.py` and `messages.py`,
    and `lazy_tensor.py` stands for it meanwhile. `script_graph.py` makes it differentiable.
 5. `snapshots.py` and `kept_graphs.py` notice other effects of a pass, and `call_watch.py` those of a frozen model.

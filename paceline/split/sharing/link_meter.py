@@ -11,6 +11,7 @@ import msgspec
 from paceline.model.tensor_bytes import Bytes
 from paceline.split.link_mesh import LinkMesh
 from paceline.sums.auto_codec import SumTimes
+from paceline.sums.hosts import Hosts
 from paceline.sums.schedule import slice_count
 
 TOPIC = "the time of a bucket"
@@ -72,13 +73,18 @@ class LinkMeter:
         if not self.is_on:
             self._mesh.post(peer, topic, bucket)
             return
-        if self._sending_since_s is None and begins_sum:
-            self._sending_since_s = self._read_clock()
-            for each in self._mesh.peers:
-                self._post_stamp(each, time.perf_counter(), 0)
+        if begins_sum:
+            self.begin_terms()
         posted_s = time.perf_counter()
         self._mesh.post(peer, topic, bucket)
         self._post_stamp(peer, posted_s, len(bucket))
+
+    def begin_terms(self) -> None:
+        """Note that this machine sends terms. Only the first call of a sum counts."""
+        if self.is_on and self._sending_since_s is None:
+            self._sending_since_s = self._read_clock()
+            for each in self._mesh.peers:
+                self._post_stamp(each, time.perf_counter(), 0)
 
     def _post_stamp(self, peer: int, posted_s: float, nbytes: int) -> None:
         self._mesh.post(peer, TOPIC, msgspec.msgpack.encode((posted_s, nbytes)))
@@ -105,7 +111,10 @@ class LinkMeter:
             if nbytes := sum(each.nbytes for each in arrivals):
                 s_per_byte = max(s_per_byte, busy_s(arrivals, self._previous_s[machine]) / nbytes)
             self._previous_s[machine] = arrivals[-1].arrived_s
-        slices = slice_count(self._mesh.size)  # A peer sends this machine that part of its terms.
+        # A peer sends this machine one of so many parts of the terms. Two hosts swap their lanes' whole terms in one
+        # phase, which takes as long as the two phases of half the size that `AutoCodec` expects of so many machines.
+        hosts = Hosts.find(self._mesh.host_ids)
+        slices = slice_count(self._mesh.size) if hosts is None else hosts.lanes * len(hosts.ranks)
 
         now_s = self._read_clock()
         times = SumTimes(now_s - self._step_began_s, self._overlap_s, s_per_byte / slices, self._sums)

@@ -59,8 +59,11 @@ class LinkPeers:
     Args:
         mesh: Its `post` queues a message for a peer, and its `take` waits for one.
         topic: Names these sums' messages, which keeps them apart from those of other sums.
+        members: The mesh's ranks that take part, if not all do. A `peer` is then a position in this list.
 
     Attributes:
+        early_buckets: The buckets sent since the last manifest, which the sender counts. Those of a discarded sum
+            stay in the count, because the peers must still take them.
         leaves: Those of the current sum. An arriving tensor goes to its leaf's device.
         manifests: Those that have arrived for the current sum, by peer.
         held: By peer, the latest of its terms that `take_arrived` has taken. They outlast a discarded sum, as those
@@ -70,13 +73,16 @@ class LinkPeers:
 
     is_collective = False
 
-    def __init__(self, mesh: LinkMesh, topic: str) -> None:
+    def __init__(self, mesh: LinkMesh, topic: str, members: Sequence[int] | None = None) -> None:
+        self.topic = topic
+        self.early_buckets = 0
         self.leaves: Mapping[int, Tensor] = {}
         self.manifests: dict[int, Manifest] = {}
         self.held = defaultdict[int, Tensors](dict)
         self.meter = LinkMeter(mesh)
         self._mesh = mesh
-        self._topic = topic
+        self._members = members
+        self._position = 0 if members is None else members.index(mesh.rank)
         self._manifest_topic = f"the last {topic}"
         self._sums_topic = f"the summed {topic}"
         self._passes: int | None = None
@@ -86,35 +92,47 @@ class LinkPeers:
 
     @property
     def rank(self) -> int:
-        return self._mesh.rank
+        return self._mesh.rank if self._members is None else self._position
 
     @property
     def size(self) -> int:
-        return self._mesh.size
+        return self._mesh.size if self._members is None else len(self._members)
+
+    @property
+    def _peers(self) -> list[int]:
+        if self._members is None:
+            return self._mesh.peers
+        return [peer for peer in range(len(self._members)) if peer != self._position]
+
+    def _in_mesh(self, peer: int) -> int:
+        return peer if self._members is None else self._members[peer]
 
     # Terms ------------------------------------------------------------------------------------------------------------
 
     def send_terms(self, by_peer: Mapping[int, Bucket], own: Tensors) -> None:
         for peer, bucket in by_peer.items():
-            self.meter.post(peer, self._topic, _pack(bucket))
+            self.meter.post(self._in_mesh(peer), self.topic, _pack(bucket))
 
-    def send_manifest(self, manifest: Manifest) -> None:
+    def send_manifest(self, manifest: Manifest, further_buckets: int) -> None:
+        """Send the manifest with the count of all buckets: the early ones, and those that will follow it."""
         self._passes = manifest.passes
-        payload = msgspec.msgpack.encode(manifest)
-        for peer in self._mesh.peers:
-            self._mesh.post(peer, self._manifest_topic, payload)
+        buckets = self.early_buckets + further_buckets
+        self.early_buckets = 0
+        payload = msgspec.msgpack.encode(msgspec.structs.replace(manifest, buckets=buckets))
+        for peer in self._peers:
+            self._mesh.post(self._in_mesh(peer), self._manifest_topic, payload)
 
     def find_manifest(self, peer: int) -> Manifest | None:
         """Return the peer's manifest for the current sum, or None if it has not arrived. This never waits."""
-        if peer not in self.manifests and self._mesh.has_message(peer, self._manifest_topic):
-            payload = self._mesh.take(peer, self._manifest_topic)
+        if peer not in self.manifests and self._mesh.has_message(self._in_mesh(peer), self._manifest_topic):
+            payload = self._mesh.take(self._in_mesh(peer), self._manifest_topic)
             self.manifests[peer] = msgspec.msgpack.decode(payload, type=Manifest)
         return self.manifests.get(peer)
 
     def take_arrived(self) -> set[int]:
         """Add the buckets that have arrived to `held`, without waiting. Return their leaves."""
         arrived: set[int] = set()
-        for peer in self._mesh.peers:
+        for peer in self._peers:
             held = self.held[peer]
             while (bucket := self._take_bucket(peer)) is not None:
                 held.update(bucket)
@@ -123,14 +141,14 @@ class LinkPeers:
 
     def wait_for_terms(self) -> bool:
         """Wait until a peer has sent more, and return True. Return False at once if all terms have been taken."""
-        awaited = [peer for peer in self._mesh.peers if not self._has_all_terms(peer)]
+        awaited = [peer for peer in self._peers if not self._has_all_terms(peer)]
         if awaited:
             self._wait_for_news(awaited)
         return bool(awaited)
 
     def wait_for_manifests(self) -> None:
         """Wait for all peers' manifests, in a sum for which they send no terms. Any that they have sent are dropped."""
-        for peer in self._mesh.peers:
+        for peer in self._peers:
             deque(self.receive_terms(peer), maxlen=0)
 
     def receive_terms(self, peer: int) -> Iterator[Tensors]:
@@ -145,10 +163,10 @@ class LinkPeers:
 
     def _take_bucket(self, peer: int) -> Tensors | None:
         # A link keeps its order. So if a bucket is of the next sum, the manifest is here by the time that it is seen.
-        if not self._mesh.has_message(peer, self._topic) or self._has_all_terms(peer):
+        if not self._mesh.has_message(self._in_mesh(peer), self.topic) or self._has_all_terms(peer):
             return None
         self._taken[peer] += 1
-        return _unpack(self._mesh.take(peer, self._topic), self.leaves)
+        return _unpack(self._mesh.take(self._in_mesh(peer), self.topic), self.leaves)
 
     def _has_all_terms(self, peer: int) -> bool:
         """Only the manifest says how many buckets there are. It may come before the last ones."""
@@ -161,8 +179,8 @@ class LinkPeers:
 
     def _wait_for_news(self, peers: Sequence[int]) -> None:
         mesh = self._mesh
-        topics = [(peer, self._topic) for peer in peers]
-        topics += [(peer, self._manifest_topic) for peer in peers if peer not in self.manifests]
+        topics = [(self._in_mesh(peer), self.topic) for peer in peers]
+        topics += [(self._in_mesh(peer), self._manifest_topic) for peer in peers if peer not in self.manifests]
         mesh.wait(lambda: any(mesh.has_message(*each) for each in topics))
 
     def forget_sum(self) -> None:
@@ -174,7 +192,7 @@ class LinkPeers:
 
     def _unequal_passes_error(self, peer: int, manifest: Manifest) -> ScriptError:
         mesh = self._mesh
-        theirs = f"machine {mesh.machines[peer]} reads gradients after {manifest.passes} backward passes"
+        theirs = f"machine {mesh.machines[self._in_mesh(peer)]} reads gradients after {manifest.passes} backward passes"
         own = f"machine {mesh.machines[mesh.rank]} after {self._passes}"
         return ScriptError(
             f"{at_line(theirs, manifest.line)}, and {at_line(own, program_line())}",
@@ -189,14 +207,14 @@ class LinkPeers:
     def send_sums(self, bucket: Bucket, by_peer: Mapping[int, Tensors]) -> None:
         payload = _pack(bucket)
         for peer in by_peer:
-            self.meter.post(peer, self._sums_topic, payload, begins_sum=False)
+            self.meter.post(self._in_mesh(peer), self._sums_topic, payload, begins_sum=False)
 
     def end_sums(self) -> None:
-        for peer in self._mesh.peers:
-            self._mesh.post(peer, self._sums_topic, b"")
+        for peer in self._peers:
+            self._mesh.post(self._in_mesh(peer), self._sums_topic, b"")
 
     def receive_sums(self, peer: int) -> Iterator[Tensors]:
-        while payload := self._mesh.take(peer, self._sums_topic):
+        while payload := self._mesh.take(self._in_mesh(peer), self._sums_topic):
             yield _unpack(payload, self.leaves)
 
 

@@ -1,4 +1,4 @@
-"""Give the gradients of joined machines to a `PeerSum`, while the last backward pass still runs.
+"""Give the gradients of joined machines to their sum, while the last backward pass still runs.
 
 A *leaf* is a tensor that gets a gradient, and a machine's *term* of a leaf is the gradient from its own backward
 passes. A machine may have no term for a leaf, or a sparse one.
@@ -20,13 +20,13 @@ from paceline.model.gradient_norms import norms_of
 from paceline.model.passes.trials import read_clock
 from paceline.model.tensor_bytes import own_hook
 from paceline.split.sharing.gradient_sums import GradientSum
+from paceline.split.sharing.link_exchange import HostExchange, PeerExchange
 from paceline.split.sharing.link_peers import LinkPeers, Manifest
 from paceline.split.sharing.messages import Channel, LinkChannel
 from paceline.split.sharing.sum_check import Samples, SumCheck
 from paceline.sums.compression import Compression
-from paceline.sums.peer_sum import PeerSum
+from paceline.sums.hosts import Hosts
 from paceline.sums.residuals import is_reset
-from paceline.sums.schedule import assign_small_leaves, slice_count
 from paceline.utils.program_line import program_line
 from paceline.utils.torch_private import foreach_mul_, post_accumulate_grad_hooks
 
@@ -78,11 +78,11 @@ class LinkSum(GradientSum):
         self.own_terms: OwnTerms | None = None
         self._own_samples: Samples = {}
         self._mesh = channel.mesh
-        self._sum = PeerSum(self.peers, {})
+        self._exchange = PeerExchange(self.peers)
+        self._exchange_size = 0
+        """The number of machines for which `_exchange` was chosen. It only ever shrinks."""
         self._sent: set[int] = set()
         """The leaves whose current term the peers have been sent."""
-        self._early_buckets = 0
-        """The buckets sent since the last manifest. `discard` keeps the count, as the peers must still take them."""
 
     @contextlib.contextmanager
     def collecting(self, leaves: Mapping[int, Tensor], is_last: bool = False) -> Iterator[None]:
@@ -102,7 +102,7 @@ class LinkSum(GradientSum):
             return
 
         indices = {id(leaf): index for index, leaf in leaves.items()}
-        schedule = self._sum.schedule(leaves.values())
+        schedule = self._exchange.sum.schedule(leaves.values())
         ready: dict[int, Tensor] = {}
 
         def on_gradient(leaf: Tensor) -> None:
@@ -129,9 +129,11 @@ class LinkSum(GradientSum):
     def _begin(self, leaves: Mapping[int, Tensor]) -> None:
         """Start a sum. The leaves still show the gradients that the script has left in them."""
         is_exact = self.compression.is_exact or not self.may_compress()
-        self.peers.leaves = self._leaves
-        adders = assign_small_leaves(leaves, self._mesh.size, self.slow_ranks)
-        self._sum = PeerSum(self.peers, self._leaves, None if is_exact else self.compression, adders=adders)
+        if self._exchange_size != self._mesh.size:
+            self._exchange_size = self._mesh.size
+            hosts = Hosts.find(self._mesh.host_ids)
+            self._exchange = PeerExchange(self.peers) if hosts is None else HostExchange(self._mesh, self.peers, hosts)
+        self._exchange.begin(self._leaves, leaves, None if is_exact else self.compression, self.slow_ranks)
         residuals = self.compression.residuals
         if is_exact:
             residuals.clear()
@@ -153,8 +155,7 @@ class LinkSum(GradientSum):
     def discard(self) -> None:
         """Forget the current sum, because it is finished or no longer wanted."""
         super().discard()
-        self._sum = PeerSum(self.peers, {})  # The old one holds tensors.
-        self.peers.forget_sum()
+        self._exchange.discard()
         if self.check is not None:
             self.check.end()
         self._own_samples = {}
@@ -173,10 +174,7 @@ class LinkSum(GradientSum):
             return self._own_totals(self.own_terms, passes, meanwhile)
         self._send_rest(passes)
         meanwhile()
-        while self._add_arrived() and self.peers.wait_for_terms():
-            pass
-        self._sum.reduce({index: term.detach().to_dense() for index, term in self._terms.items()})
-        totals = self._sum.gather()
+        totals = self._exchange.finish(self._terms)
 
         # All terms travel as dense tensors. `finish` makes a sum sparse again if all of its terms were sparse.
         dense = {index for index, term in self._terms.items() if not term.is_sparse}
@@ -195,9 +193,9 @@ class LinkSum(GradientSum):
         terms = {index: term.detach().to_dense() for index, term in self._terms.items()}
         if terms:
             foreach_mul_(list(terms.values()), own.factor)
-        manifest = self._manifest(passes, buckets=0)
+        manifest = self._manifest(passes)
         manifest.norm = math.hypot(*norms_of(list(terms.values())))
-        self.peers.send_manifest(manifest)
+        self.peers.send_manifest(manifest, 0)
         self.peers.meter.end_terms()
         meanwhile()
         self.peers.wait_for_manifests()
@@ -219,45 +217,28 @@ class LinkSum(GradientSum):
 
     def _send_early(self, terms: Mapping[int, Tensor]) -> None:
         """Send terms during a backward pass, ahead of the manifest."""
-        for bucket in self._sum.split_by_format(terms):
+        for bucket in self._exchange.sum.split_by_format(terms):
             # The copy to the host would wait for the queued kernels, whose time belongs to the pass. `read_clock`
             # waits for them first, so that `busy_s` counts only the sending.
             device = next(iter(bucket.values())).device
             began_s = read_clock(device)
-            self._sum.send(bucket)
-            self._add_arrived()
+            self._exchange.send_early(bucket)
             self.busy_s += time.perf_counter() - began_s
-            self._early_buckets += 1
         self._sent.update(terms)
-
-    def _add_arrived(self) -> bool:
-        """Send the sums whose terms are all here. Return False if the machines swap whole terms, and send no sums."""
-        if slice_count(self._mesh.size) == 1:
-            return False
-        with torch.no_grad():
-            arrived = self.peers.take_arrived()
-            self._sum.add_arrived(self.peers.held, arrived)
-        return True
 
     def _send_rest(self, passes: int) -> None:
         """Send the manifest, and then the terms that no backward pass has sent."""
         if not self._mesh.peers:
             return
         unsent = {index: term for index, term in self._terms.items() if index not in self._sent}
-        buckets = self._sum.buckets(unsent)
         self._own_samples = {} if self.check is None else self.check.own_samples()
-        self.peers.send_manifest(self._manifest(passes, len(buckets)))
-        for bucket in buckets:
-            self._sum.send(bucket)
-        self.peers.meter.end_terms()
+        self._exchange.send_rest(unsent, self._manifest(passes))
 
-    def _manifest(self, passes: int, buckets: int) -> Manifest:
-        """Return the manifest of the final terms, which so many further buckets follow."""
-        early_buckets = self._early_buckets
-        self._early_buckets = 0
+    def _manifest(self, passes: int) -> Manifest:
+        """Return the manifest of the final terms. The transport fills in the number of buckets."""
         return Manifest(
             passes=passes,
-            buckets=early_buckets + buckets,
+            buckets=0,
             dense=[index for index, term in self._terms.items() if not term.is_sparse],
             sparse=[index for index, term in self._terms.items() if term.is_sparse],
             line=program_line(),
