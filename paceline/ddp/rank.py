@@ -8,7 +8,7 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import NoReturn
 
@@ -140,6 +140,11 @@ class RankConnection:
             raise self._error
 
     # For the runner and the store -------------------------------------------------------------------------------------
+
+    @property
+    def host_ids(self) -> Sequence[str]:
+        assert self._links.roster is not None
+        return self._links.roster.hosts
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         self._links.post(peer, topic, payload)

@@ -3,6 +3,7 @@
 import functools
 import random
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -19,10 +20,12 @@ class MemoryLinks:
     def __init__(self, rank, runners):
         self.rank = rank
         self.runners = runners
+        self.sent_bytes = Counter()
         self.held = None
         """While this is a list, it collects the messages instead of the receivers."""
 
     def post(self, peer, topic, payload):
+        self.sent_bytes[peer] += len(payload)
         deliver = functools.partial(self.runners[peer].deliver, self.rank, topic, bytes(payload))
         if self.held is None:
             deliver()
@@ -57,9 +60,11 @@ class JitteryLinks(MemoryLinks):
 
 
 class World:
-    def __init__(self, size, links=MemoryLinks):
+    def __init__(self, size, links=MemoryLinks, host_ids=None):
         self.runners = []
         self.links = [links(rank, self.runners) for rank in range(size)]
+        for each in self.links:
+            each.host_ids = host_ids or [""] * size
         self.runners += [Runner(rank, links) for rank, links in enumerate(self.links)]
         self.groups = self.new_group("0", range(size))
 

@@ -6,9 +6,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from paceline.ddp.backend.link_group import LinkGroup
 from paceline.model.replica.device_queue import DeviceQueue
 from paceline.sums.compression import Compression
 from paceline.sums.group_sum import GroupAverage
+from paceline.sums.hosts import Hosts
 
 
 class Collectives:
@@ -55,7 +57,7 @@ class Collectives:
 class BucketSum:
     """The average of one bucket, which overwrites it. All ranks make the same calls.
 
-    Call `send_exact` or `send_compressed`, then `reduce`, and then `finish`. Only `finish` starts no collective.
+    Call `send_exact` or `send_compressed`, then `reduce`, and then `finish`. `finish` sends nothing between hosts.
 
     Attributes:
         buffer: The bucket's gradients.
@@ -85,12 +87,15 @@ class BucketSum:
 
     def finish(self, factor: Tensor | None) -> None:
         """Wait for the rest of the average, multiply it by the scalar `factor` if there is one, and give it to DDP."""
-        self._group.finish()
-        if self._compressed is not None:
-            self._compressed.finish()
+        self._complete()
         if factor is not None:
             self.buffer.mul_(factor.to(self.buffer.device))
         self.future.set_result(self.buffer)
+
+    def _complete(self) -> None:
+        self._group.finish()
+        if self._compressed is not None:
+            self._compressed.finish()
 
     def is_finite(self) -> Tensor:
         """Return whether the average has no NaN or infinity, as a scalar on its device."""
@@ -98,3 +103,43 @@ class BucketSum:
         if values.is_complex() or not values.numel():
             return values.isfinite().all()
         return torch.stack(values.aminmax()).isfinite().all()  # This allocates no mask of the bucket's size.
+
+
+class HostGroups:
+    """The parts of a process group in which this rank takes the three stages of `Hosts`.
+
+    Attributes:
+        local: The ranks of this host.
+        between: The ranks of this rank's lane, or only this rank if it has none.
+    """
+
+    def __init__(self, group: LinkGroup, hosts: Hosts) -> None:
+        self.hosts = hosts
+        self.local = group.subgroup(hosts.local_ranks(group.rank()))
+        self.between = group.subgroup(hosts.lane_ranks(group.rank()) or [group.rank()])
+
+
+class HostBucketSum(BucketSum):
+    """A compressed average in the three stages of `Hosts`. Only the ranks of the bucket's lane compress it.
+
+    An exact bucket needs no such class, because the group's all-reduce has the same stages.
+    """
+
+    def __init__(self, groups: HostGroups, buffer: Tensor, bucket_index: int) -> None:
+        super().__init__(groups.between, buffer)
+        self._hosts = groups.hosts
+        self._local = groups.local
+        self._adder = groups.hosts.lane_of(bucket_index)
+
+    def send_compressed(self, compression: Compression, gradients: dict[int, Tensor], absent: Container[int]) -> None:
+        # After this factor, the mean of the hosts' sums is the mean of all ranks, however many each host has.
+        self.buffer.mul_(len(self._hosts.ranks) / sum(map(len, self._hosts.ranks)))
+        local_sum = self._local.reduce(self.buffer, self._adder)
+        if self._local.rank() == self._adder:
+            local_sum.wait()  # The backward pass waits only for this host's ranks, and not for the link.
+            unused = {index for index, gradient in gradients.items() if index in absent and not gradient.any()}
+            super().send_compressed(compression, gradients, unused)
+
+    def _complete(self) -> None:
+        super()._complete()
+        self._local.broadcast(self.buffer, self._adder).wait()

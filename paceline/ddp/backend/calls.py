@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -48,7 +49,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         key: The place of a collective in its `CallSequence`, or the tag of a `send`.
-        phase: The number of the collective's phase, or `POINT_TO_POINT`.
+        phase: The number of the collective's earlier messages to the same rank, or `POINT_TO_POINT`.
         call: What the sender has called, with the arguments that the receiver's call must share. For a `send`, that
             is only the dtype.
         line: Where it has called that.
@@ -92,6 +93,7 @@ class Call:
         previous: The outcome of the collective before it in its sequence, if any.
         missing: The global ranks from which that phase still needs a message. A receive needs one of them.
         received: By global rank, the tensors of that phase so far.
+        sent: By global rank, the number of messages that it has been sent in all phases.
         deadline_s: When it times out, on the runner's clock.
     """
 
@@ -103,6 +105,7 @@ class Call:
     work: Work = field(init=False)
     missing: set[int] = field(default_factory=set)
     received: dict[int, Tensor] = field(default_factory=dict)
+    sent: Counter[int] = field(default_factory=Counter)
     deadline_s: float = math.inf
 
     def __post_init__(self) -> None:

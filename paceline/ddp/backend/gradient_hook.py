@@ -18,7 +18,7 @@ from paceline.codecs import REGISTRY, sums
 from paceline.codecs.compatibility import SUM_FIX, check_can_sum
 from paceline.config import values
 from paceline.costs.codecs import AUTO_CODECS
-from paceline.ddp.backend.bucket_sums import BucketSum, Collectives
+from paceline.ddp.backend.bucket_sums import BucketSum, Collectives, HostBucketSum, HostGroups
 from paceline.ddp.backend.late_steps import LateSteps
 from paceline.ddp.backend.link_group import LinkGroup
 from paceline.ddp.backend.step_watcher import StepWatcher
@@ -116,6 +116,10 @@ class GradientHook:
         # The garbage collector cannot see through DDP's reducer, so a strong reference would keep the model forever.
         self._model = weakref.proxy(model)
         self._process_group = model.process_group
+        group = self._process_group
+        self._host_groups: HostGroups | None = None
+        if isinstance(group, LinkGroup) and group.hosts is not None:
+            self._host_groups = HostGroups(group, group.hosts)
         self._compression = Compression()
         self._watcher = StepWatcher(self._compression.residuals)
         weakref.finalize(model, self._watcher.close)  # The parameters may outlive their DDP wrapper.
@@ -133,6 +137,7 @@ class GradientHook:
             # Without the preset, a change is logged and not printed, because the terminal belongs to the script.
             announce = notice if may_be_late else logger.info
             self._choice = CodecChoice(self._timing_group, model.device, self._sent_bytes, announce)
+            self._choice.rule.hosts = None if self._host_groups is None else self._host_groups.hosts
             if may_be_late and gradients and isinstance(self._process_group, LinkGroup):
                 self.late = LateSteps(self._process_group, model.module, gradients, self._choice.rule, announce)
                 weakref.finalize(model, self.late.close)
@@ -143,7 +148,7 @@ class GradientHook:
         parameters = bucket.parameters()
         if self._is_first_static_pass(parameters):
             # DDP then hands over all buckets after the backward pass, and does not mark the last one.
-            sent = self._send(bucket.buffer(), parameters)
+            sent = self._send(bucket.buffer(), parameters, bucket.index())
             self._complete([sent])
             return sent.future
 
@@ -155,7 +160,7 @@ class GradientHook:
             if self._choice is not None:
                 self._choice.timer.on_first_bucket()
                 self._choice.begin_gather()  # The previous step's times travel during this backward pass.
-        sent = self._send(bucket.buffer(), parameters)
+        sent = self._send(bucket.buffer(), parameters, bucket.index())
         self._in_flight.append(sent)
 
         if bucket.is_last():
@@ -195,11 +200,14 @@ class GradientHook:
         return True
 
     @torch.no_grad()
-    def _send(self, buffer: Tensor, parameters: Sequence[Tensor]) -> BucketSum:
-        sent = BucketSum(self._process_group, buffer)
+    def _send(self, buffer: Tensor, parameters: Sequence[Tensor], index: int) -> BucketSum:
         compression = self._compression
         is_exact = compression.is_exact or buffer.is_sparse
         compressed = [] if is_exact else [each for each in parameters if compression.applies(id(each), each)]
+        if compressed and self._host_groups is not None:
+            sent: BucketSum = HostBucketSum(self._host_groups, buffer, index)
+        else:
+            sent = BucketSum(self._process_group, buffer)
         if not compressed:
             sent.send_exact()
             return sent

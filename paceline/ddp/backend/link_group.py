@@ -14,6 +14,7 @@ from torch import Tensor
 from paceline.client.background_messages import BackgroundMessages
 from paceline.ddp.backend.calls import Group
 from paceline.ddp.backend.runner import Runner
+from paceline.sums.hosts import Hosts
 from paceline.train.collectives import collectives
 from paceline.train.collectives.collectives import Collective, CollectiveError, RanksMissing
 from paceline.train.collectives.process_group import BACKEND, CollectiveGroup, Options
@@ -42,6 +43,7 @@ class LinkGroup(CollectiveGroup):
     def __init__(self, runner: Runner, group: Group, store: dist.Store, timeout: timedelta) -> None:
         super().__init__(group.ranks.index(runner.rank), len(group.ranks))
         self.before_barrier: list[Callable[[], None]] = []
+        self.hosts = Hosts.find([runner.links.host_ids[rank] for rank in group.ranks])
         self._runner = runner
         self._group = group
         self._store = store
@@ -49,6 +51,12 @@ class LinkGroup(CollectiveGroup):
         self._name = ""
         self._description = ""
         self._coalesced: list[Work] | None = None
+
+    def subgroup(self, ranks: Sequence[int]) -> LinkGroup:
+        """Return a group of some members, including this one. Only they call this, and it sends nothing."""
+        members = [self._group.ranks[rank] for rank in ranks]
+        group = self._runner.new_group(f"a part of {self._group.key}", members, self._group.backend)
+        return LinkGroup(self._runner, group, self._store, self._timeout)
 
     def greet(self, waits: bool) -> None:
         """Tell the other members that this one has created the group.

@@ -20,7 +20,7 @@ from paceline.model.tensor_bytes import Bytes, as_bytes, dtype_name, from_bytes
 from paceline.protocol import messages as m
 from paceline.sums.schedule import sending_order
 from paceline.train.collectives import collectives
-from paceline.train.collectives.collectives import Collective, CollectiveError, RanksMissing
+from paceline.train.collectives.collectives import Collective, CollectiveError, Phase, RanksMissing
 from paceline.train.collectives.work import CallSequence, Work, callback_sequence
 from paceline.utils.program_line import program_line
 from paceline.utils.torch_private import is_in_backward, profile_until_done
@@ -39,6 +39,10 @@ class Links(Protocol):
     @property
     def background(self) -> BackgroundMessages:
         """Carries the messages that others may overtake."""
+
+    @property
+    def host_ids(self) -> Sequence[str]:
+        """The `transport.host()` of each rank."""
 
     def post(self, peer: int, topic: str, payload: Bytes) -> None:
         """Queue a message, and return at once. The payload must never change."""
@@ -109,7 +113,7 @@ class Runner:
             self._begin_phase(call, parts)
         return call.work
 
-    def _begin_after(self, earlier: Sequence[Call], barrier: Call, parts: Sequence[Tensor]) -> None:
+    def _begin_after(self, earlier: Sequence[Call], barrier: Call, parts: Phase) -> None:
         """Enter a barrier once the earlier calls and their callbacks are done. It tells the other ranks that, too."""
         for call in earlier:
             call.work.outcome.is_done.wait()
@@ -120,6 +124,7 @@ class Runner:
         self._wait_for_writers([tensor])
         collective = collectives.send(tensor)
         (values,) = next(collective.phases)
+        assert values is not None
         call = self._point_to_point(group, collective, tag, math.inf)
         if (peer := group.ranks[target]) != self.rank:
             self.links.wait_for_room(peer)
@@ -181,13 +186,21 @@ class Runner:
 
     # Phases -----------------------------------------------------------------------------------------------------------
 
-    def _begin_phase(self, call: Call, parts: Sequence[Tensor]) -> None:
+    def _begin_phase(self, call: Call, parts: Phase) -> None:
+        """Send a phase's tensors, and expect one from each rank that gets one."""
         ranks = call.group.ranks
         own = ranks.index(self.rank)
-        call.received = {self.rank: parts[own]}
-        for target in sending_order(own, len(ranks)):
-            self._post(ranks[target], call.header, parts[target])
-        self._expect(call, set(ranks) - {self.rank})
+        order = [own, *sending_order(own, len(ranks))]
+        outgoing = {ranks[target]: part for target in order if (part := parts[target]) is not None}
+        call.received = {self.rank: outgoing.pop(self.rank)}
+        # The first message to any rank has the number 0, even in a later phase, so that it meets any other call's.
+        number = max((call.sent[peer] for peer in outgoing), default=0)
+        if number != call.header.phase:
+            call.header = msgspec.structs.replace(call.header, phase=number)
+        call.sent.update(outgoing.keys())
+        for peer, part in outgoing.items():
+            self._post(peer, call.header, part)
+        self._expect(call, set(outgoing))
 
     def _post(self, peer: int, header: Header, values: Tensor, in_background: bool = False) -> None:
         payload = as_bytes(values) if len(values) else b""
@@ -282,7 +295,6 @@ class Runner:
             parts = call.collective.phases.send(received)
         except StopIteration:
             return False
-        call.header = msgspec.structs.replace(call.header, phase=call.header.phase + 1)
         self._begin_phase(call, parts)
         return True
 

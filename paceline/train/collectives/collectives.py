@@ -6,6 +6,8 @@ caller's thread, and copies the inputs, because the links keep a message until i
 
 Every rank sends something to every other, if only an empty tensor. So each learns at once if another has made a
 different call. Terms are added in the order of the ranks, which gives all ranks the same bits.
+
+Only an all-reduce by host has phases among some of the ranks. Such a phase has None for the others.
 """
 
 import functools
@@ -19,15 +21,20 @@ from torch import Tensor
 
 from paceline.errors import ScriptError
 from paceline.model.tensor_bytes import dtype_name, flat
+from paceline.sums.hosts import Hosts
 from paceline.sums.schedule import slice_count
 
 Received = Mapping[int, Tensor]
 """By rank in the group, in ascending order. A worker that has left an elastic run is missing."""
 
-Phases = Generator[Sequence[Tensor], Received]
+Phase = Sequence[Tensor | None]
+Phases = Generator[Phase, Received]
 
 WHOLE_TERM_BYTES = 64 << 10
 """Up to this size, an all-reduce sends whole terms, because a second latency would cost more than the bytes."""
+
+PACKET_BYTES = 1 << 10
+"""Up to this size, a term hardly lengthens the message that each rank gets anyway, so hosts do not add theirs first."""
 
 OPERATIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "sum": torch.add,
@@ -90,10 +97,13 @@ class Collective:
 # Reductions -----------------------------------------------------------------------------------------------------------
 
 
-def all_reduce(tensors: Sequence[Tensor], reduce_op: Any, size: int, may_slice: bool) -> Collective:
+def all_reduce(
+    tensors: Sequence[Tensor], reduce_op: Any, rank: int, size: int, may_slice: bool, hosts: Hosts | None
+) -> Collective:
     """Combine the tensors of all ranks in place.
 
     If the ranks `may_slice`, they follow the schedule of the gradient sum. Otherwise each sends its whole term to all.
+    With `hosts`, the ranks of each host combine their tensors first.
     """
     operation = operation_name(reduce_op)
     if any(each.is_sparse for each in tensors):
@@ -101,17 +111,58 @@ def all_reduce(tensors: Sequence[Tensor], reduce_op: Any, size: int, may_slice: 
 
     def phases() -> Phases:
         own = to_host(tensors)
-        if may_slice and slice_count(size) > 1 and own.nbytes > WHOLE_TERM_BYTES:
-            terms = yield own.tensor_split(size)
-            sums = yield [combine("all_reduce", terms, operation)] * size
-            total = torch.cat(list(sums.values()))
+        is_large = may_slice and own.nbytes > WHOLE_TERM_BYTES
+        if hosts is not None and own.nbytes > PACKET_BYTES:
+            total = yield from _reduce_by_host(own, operation, rank, size, hosts, is_large)
         else:
-            terms = yield [own] * size
-            total = combine("all_reduce", terms, operation)
+            total = yield from _reduce_among(range(size), own, operation, [None] * size, is_large)
         write("all_reduce", tensors, total)
 
     arguments = f"({operation}) of {describe(tensors)}"
     return Collective("all_reduce", arguments, tensors[0].dtype, phases(), tensors, outputs=tensors)
+
+
+def _reduce_among(
+    ranks: Sequence[int], own: Tensor, operation: str, first_phase: Phase, is_large: bool
+) -> Generator[Phase, Received, Tensor]:
+    """Return the combined terms of these ranks. `first_phase` has what the group's other ranks get meanwhile."""
+    is_sliced = is_large and slice_count(len(ranks)) > 1
+    parts = own.tensor_split(len(ranks)) if is_sliced else [own] * len(ranks)
+    received = yield _addressed(ranks, parts, first_phase)
+    total = combine("all_reduce", {rank: received[rank] for rank in ranks if rank in received}, operation)
+    if not is_sliced:
+        return total
+    sums = yield _addressed(ranks, [total] * len(ranks), [None] * len(first_phase))
+    return torch.cat(list(sums.values()))
+
+
+def _reduce_by_host(
+    own: Tensor, operation: str, rank: int, size: int, hosts: Hosts, is_large: bool
+) -> Generator[Phase, Received, Tensor]:
+    """Return the combined terms of all ranks, after the three stages of `Hosts`. Each lane is a slice of the tensor."""
+    stage_operation = "sum" if operation == "avg" else operation
+    local = hosts.local_ranks(rank)
+    nothing = _nothing(own.dtype)
+    no_ranks = [None] * size
+
+    lanes = [*own.tensor_split(hosts.lanes), *[nothing] * (len(local) - hosts.lanes)]
+    terms = yield _addressed(local, lanes, no_ranks)
+    lane = combine("all_reduce", terms, stage_operation)
+
+    # The other hosts' ranks of other lanes get an empty tensor, which shows them what this rank has called.
+    remote = [None if each in local else nothing for each in range(size)]
+    lane = yield from _reduce_among(hosts.lane_ranks(rank) or [rank], lane, stage_operation, remote, is_large)
+    if operation == "avg":
+        lane = _divided(lane, size)
+
+    sums = yield _addressed(local, [lane] * len(local), no_ranks)
+    return torch.cat(list(sums.values()))
+
+
+def _addressed(ranks: Sequence[int], parts: Sequence[Tensor], others: Phase) -> Phase:
+    """Return the phase that has these parts for these ranks, and is otherwise like `others`."""
+    by_rank = dict(zip(ranks, parts, strict=True))
+    return [by_rank.get(rank, other) for rank, other in enumerate(others)]
 
 
 def _sparse_all_reduce(tensors: Sequence[Tensor], operation: str, size: int) -> Collective:
@@ -180,9 +231,11 @@ def combine(name: str, terms: Received, operation: str) -> Tensor:
             what = f"torch.distributed.{name} got tensors of {len(first)} and {len(other)} values"
             raise CollectiveError(what, SIZE_FIX)
     total = functools.reduce(OPERATIONS[operation], others, first)
-    if operation != "avg":
-        return total
-    return total.div(len(terms), rounding_mode=None if total.is_floating_point() else "trunc")
+    return _divided(total, len(terms)) if operation == "avg" else total
+
+
+def _divided(total: Tensor, count: int) -> Tensor:
+    return total.div(count, rounding_mode=None if total.is_floating_point() else "trunc")
 
 
 # Copies ---------------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import torch.distributed as dist
 from torch import Tensor
 
+from paceline.sums.hosts import Hosts
 from paceline.train.collectives import collectives
 from paceline.train.collectives.collectives import Collective, CollectiveError, unsupported
 from paceline.train.collectives.work import never_compiled
@@ -86,9 +87,11 @@ class CollectiveGroup(dist.ProcessGroup):
 
     Attributes:
         may_slice: Whether an all-reduce may rely on every rank to add one slice.
+        hosts: The ranks by host, if an all-reduce should add within each host first.
     """
 
     may_slice = True
+    hosts: Hosts | None = None
 
     def __init__(self, rank: int, size: int) -> None:
         super().__init__(rank, size)
@@ -104,13 +107,13 @@ class CollectiveGroup(dist.ProcessGroup):
 
     @for_one_device
     def allreduce(self, tensor: Tensor, options: Options) -> Any:
-        collective = collectives.all_reduce([tensor], options.op, self.size(), self.may_slice)
+        collective = collectives.all_reduce([tensor], options.op, self.rank(), self.size(), self.may_slice, self.hosts)
         return self.start(collective, [tensor], options)
 
     @overloaded
     def allreduce_coalesced(self, tensors: Sequence[Tensor], options: Options) -> Any:
         def all_reduce(own: Sequence[Tensor], _: Sequence[Tensor]) -> Collective:
-            return collectives.all_reduce(own, options.op, self.size(), self.may_slice)
+            return collectives.all_reduce(own, options.op, self.rank(), self.size(), self.may_slice, self.hosts)
 
         return self._start_for_each_dtype(all_reduce, tensors, tensors, options)
 

@@ -65,7 +65,8 @@ class PeerGroup(CollectiveGroup):
         with contextlib.suppress(StopIteration):
             parts = next(collective.phases)
             while True:
-                received = self._exchange(collective.name, parts)
+                # This group has no `hosts`, so each phase has a tensor for every rank.
+                received = self._exchange(collective.name, [each for each in parts if each is not None])
                 self._check_departures(collective, received)
                 parts = collective.phases.send(received)
         return _done(list(result))
