@@ -1,6 +1,6 @@
 """The stages of a gradient sum that stay within a host: add its ranks' terms, and hand out the sums of all hosts.
 
-Between these two stages, the ranks of a lane take a `PeerSum` of their hosts' terms. Only that one is compressed.
+Between these two stages, the ranks of a rail take a `PeerSum` of their hosts' terms. Only that one is compressed.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -20,27 +20,27 @@ class HostSum:
 
     Args:
         peers: The transport among the ranks of this host, who may be only one. It is not collective.
-        lane_of: Returns the rank among `peers` that adds up the leaf with this index.
+        rail_of: Returns the rank among `peers` that adds up the leaf with this index.
 
     Attributes:
-        sparse: After `reduce`, the leaves of this rank's lane whose terms on this host are all sparse.
+        sparse: After `reduce`, the leaves of this rank's rail whose terms on this host are all sparse.
     """
 
-    def __init__(self, peers: Peers, lane_of: Callable[[int], int]) -> None:
+    def __init__(self, peers: Peers, rail_of: Callable[[int], int]) -> None:
         self.sparse: set[int] = set()
         self._peers = peers
         self._others = sending_order(peers.rank, peers.size)
-        self._lane_of = lane_of
+        self._rail_of = rail_of
         self._own: Tensors = {}
-        """This rank's latest terms of its own lane."""
+        """This rank's latest terms of its own rail."""
         self._added: Tensors = {}
         """The host's terms that `add_arrived` has returned, and that no newer term has outdated."""
 
     def send(self, bucket: Mapping[int, Tensor]) -> None:
-        """Send each term to the rank of its lane, as a dense tensor. The terms have one dtype and device."""
+        """Send each term to the rank of its rail, as a dense tensor. The terms have one dtype and device."""
         by_rank: list[Tensors] = [{} for _ in range(self._peers.size)]
         for index, term in bucket.items():
-            by_rank[self._lane_of(index)][index] = term.to_dense().reshape(-1)
+            by_rank[self._rail_of(index)][index] = term.to_dense().reshape(-1)
         own = by_rank[self._peers.rank]
         self._peers.send_terms({peer: _exact(by_rank[peer]) for peer in self._others}, own)
         self._own.update(own)
@@ -71,7 +71,7 @@ class HostSum:
             own_sparse: The leaves whose term on this rank is sparse.
 
         Returns:
-            The host's terms of this rank's lane: those from `add_arrived` that still count, and all others.
+            The host's terms of this rank's rail: those from `add_arrived` that still count, and all others.
         """
         by_rank = {self._peers.rank: self._own}
         dense = self._own.keys() - set(own_sparse)
@@ -94,7 +94,7 @@ class HostSum:
         return early, late
 
     def hand_out(self, buckets: Iterable[Tensors]) -> Tensors:
-        """Swap the finished sums of this rank's lane for those of the other lanes, and return all of them, flat."""
+        """Swap the finished sums of this rank's rail for those of the other rails, and return all of them, flat."""
         totals: Tensors = {}
         for bucket in buckets:
             totals.update(bucket)

@@ -13,8 +13,8 @@ GOLDEN_RATIO = 0x9E3779B9
 class Hosts:
     """The ranks of a sum in three stages: add within each host, sum between the hosts, and hand out within each host.
 
-    The gradients are divided into *lanes*. Lane k belongs to the k-th rank of every host, and only those ranks
-    exchange it. The smallest host decides the number of lanes, so the further ranks of larger hosts have none.
+    The gradients are divided into *rails*. Rail k belongs to the k-th rank of every host, and only those ranks
+    exchange it. The smallest host decides the number of rails, so the further ranks of larger hosts have none.
 
     Attributes:
         ranks: The ranks of each host, in ascending order.
@@ -35,7 +35,7 @@ class Hosts:
         return cls(ranks) if 1 < len(ranks) < len(host_ids) else None
 
     @property
-    def lanes(self) -> int:
+    def rails(self) -> int:
         return min(map(len, self.ranks))
 
     @property
@@ -53,22 +53,22 @@ class Hosts:
         """Return the ranks of this rank's host, including itself."""
         return next(ranks for ranks in self.ranks if rank in ranks)
 
-    def lane_ranks(self, rank: int) -> list[int]:
-        """Return the rank of each host that has the same lane as this one. The list is empty if it has no lane.
+    def rail_ranks(self, rank: int) -> list[int]:
+        """Return the rank of each host that has the same rail as this one. The list is empty if it has no rail.
 
         >>> hosts = Hosts([[0, 1, 2], [3, 4]])
-        >>> hosts.lane_ranks(1), hosts.lane_ranks(2)
+        >>> hosts.rail_ranks(1), hosts.rail_ranks(2)
         ([1, 4], [])
         """
-        lane = self.local_ranks(rank).index(rank)
-        return [ranks[lane] for ranks in self.ranks] if lane < self.lanes else []
+        rail = self.local_ranks(rank).index(rank)
+        return [ranks[rail] for ranks in self.ranks] if rail < self.rails else []
 
-    def lane_of(self, index: int) -> int:
-        """Return the lane of the leaf or bucket with this index.
+    def rail_of(self, index: int) -> int:
+        """Return the rail of the leaf or bucket with this index.
 
         It depends on nothing else, so ranks agree even while they know different leaves, and residuals stay in place.
 
-        >>> [Hosts([[0, 1], [2, 3]]).lane_of(index) for index in range(0, 16, 2)]
+        >>> [Hosts([[0, 1], [2, 3]]).rail_of(index) for index in range(0, 16, 2)]
         [0, 0, 0, 1, 1, 0, 0, 1]
         """
-        return (index * GOLDEN_RATIO % 2**32 * self.lanes) >> 32
+        return (index * GOLDEN_RATIO % 2**32 * self.rails) >> 32

@@ -110,17 +110,17 @@ class HostGroups:
 
     Attributes:
         local: The ranks of this host.
-        between: The ranks of this rank's lane, or only this rank if it has none.
+        between: The ranks of this rank's rail, or only this rank if it has none.
     """
 
     def __init__(self, group: LinkGroup, hosts: Hosts) -> None:
         self.hosts = hosts
         self.local = group.subgroup(hosts.local_ranks(group.rank()))
-        self.between = group.subgroup(hosts.lane_ranks(group.rank()) or [group.rank()])
+        self.between = group.subgroup(hosts.rail_ranks(group.rank()) or [group.rank()])
 
 
 class HostBucketSum(BucketSum):
-    """A compressed average in the three stages of `Hosts`. Only the ranks of the bucket's lane compress it.
+    """A compressed average in the three stages of `Hosts`. Only the ranks of the bucket's rail compress it.
 
     An exact bucket needs no such class, because the group's all-reduce has the same stages.
     """
@@ -129,7 +129,7 @@ class HostBucketSum(BucketSum):
         super().__init__(groups.between, buffer)
         self._hosts = groups.hosts
         self._local = groups.local
-        self._adder = groups.hosts.lane_of(bucket_index)
+        self._adder = groups.hosts.rail_of(bucket_index)
 
     def send_compressed(self, compression: Compression, gradients: dict[int, Tensor], absent: Container[int]) -> None:
         # After this factor, the mean of the hosts' sums is the mean of all ranks, however many each host has.

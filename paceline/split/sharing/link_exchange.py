@@ -86,7 +86,7 @@ class PeerExchange:
 class HostExchange(PeerExchange):
     """Takes each sum in the three stages of `Hosts`, so that one copy of the gradients leaves each host.
 
-    A host's term leaves during the backward pass, once its lane's rank finds all of the host's terms of that leaf. The
+    A host's term leaves during the backward pass, once its rail's rank finds all of the host's terms of that leaf. The
     `peers`, which are all machines, get only the manifest. The inherited `sum` serves only to form exact buckets.
     """
 
@@ -98,14 +98,14 @@ class HostExchange(PeerExchange):
     def __init__(self, mesh: LinkMesh, peers: LinkPeers, hosts: Hosts) -> None:
         super().__init__(peers)
         self._hosts = hosts
-        self._lane_ranks = hosts.lane_ranks(mesh.rank)
+        self._rail_ranks = hosts.rail_ranks(mesh.rank)
         # What a discarded sum has left on these topics must not reach the sums of fewer machines.
         topic = f"{peers.topic} of {mesh.size} machines"
         self._local = LinkPeers(mesh, f"{topic} within a host", hosts.local_ranks(mesh.rank))
-        # A rank without a lane sums no leaves, and does so alone.
-        lane_peers = LinkPeers(mesh, f"{topic} between hosts", self._lane_ranks or [mesh.rank])
-        lane_peers.meter = peers.meter  # It measures only the links between hosts.
-        self._between = PeerExchange(lane_peers)
+        # A rank without a rail sums no leaves, and does so alone.
+        rail_peers = LinkPeers(mesh, f"{topic} between hosts", self._rail_ranks or [mesh.rank])
+        rail_peers.meter = peers.meter  # It measures only the links between hosts.
+        self._between = PeerExchange(rail_peers)
         self._unsent: Tensors = {}
         """The host's terms that wait for the end of their bucket."""
 
@@ -118,11 +118,11 @@ class HostExchange(PeerExchange):
     ) -> None:
         hosts = self._hosts
         self._local.leaves = leaves
-        self._host_sum = HostSum(self._local, hosts.lane_of)
-        lane = {index: leaf for index, leaf in first_leaves.items() if hosts.lane_of(index) == self._local.rank}
-        slow_hosts = [host for host, rank in enumerate(self._lane_ranks) if rank in slow_ranks]
-        self._between.begin(leaves, lane, compression, slow_hosts)
-        self._schedule = self._between.sum.schedule(lane.values())
+        self._host_sum = HostSum(self._local, hosts.rail_of)
+        rail = {index: leaf for index, leaf in first_leaves.items() if hosts.rail_of(index) == self._local.rank}
+        slow_hosts = [host for host, rank in enumerate(self._rail_ranks) if rank in slow_ranks]
+        self._between.begin(leaves, rail, compression, slow_hosts)
+        self._schedule = self._between.sum.schedule(rail.values())
 
     def send_early(self, bucket: Tensors) -> None:
         self._send_locally(bucket)
@@ -170,9 +170,9 @@ class HostExchange(PeerExchange):
         self._between.sum.keep_exact(sparse)
         manifest = msgspec.structs.replace(self._manifest, dense=list(dense), sparse=list(sparse))
         self._between.send_rest(self._unsent | late, manifest)
-        lane_totals = self._between.finish(host_terms)
+        rail_totals = self._between.finish(host_terms)
 
-        totals = self._host_sum.hand_out(self.sum.buckets(lane_totals))
+        totals = self._host_sum.hand_out(self.sum.buckets(rail_totals))
         self.peers.wait_for_manifests()
         return totals
 
@@ -180,5 +180,5 @@ class HostExchange(PeerExchange):
         super().discard()
         self._local.forget_sum()
         self._between.discard()
-        self._host_sum = HostSum(self._local, self._hosts.lane_of)
+        self._host_sum = HostSum(self._local, self._hosts.rail_of)
         self._unsent = {}

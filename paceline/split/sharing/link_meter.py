@@ -111,10 +111,10 @@ class LinkMeter:
             if nbytes := sum(each.nbytes for each in arrivals):
                 s_per_byte = max(s_per_byte, busy_s(arrivals, self._previous_s[machine]) / nbytes)
             self._previous_s[machine] = arrivals[-1].arrived_s
-        # A peer sends this machine one of so many parts of the terms. Two hosts swap their lanes' whole terms in one
+        # A peer sends this machine one of so many parts of the terms. Two hosts swap their rails' whole terms in one
         # phase, which takes as long as the two phases of half the size that `AutoCodec` expects of so many machines.
         hosts = Hosts.find(self._mesh.host_ids)
-        slices = slice_count(self._mesh.size) if hosts is None else hosts.lanes * len(hosts.ranks)
+        slices = slice_count(self._mesh.size) if hosts is None else hosts.rails * len(hosts.ranks)
 
         now_s = self._read_clock()
         times = SumTimes(now_s - self._step_began_s, self._overlap_s, s_per_byte / slices, self._sums)

@@ -139,23 +139,23 @@ def _reduce_among(
 def _reduce_by_host(
     own: Tensor, operation: str, rank: int, size: int, hosts: Hosts, is_large: bool
 ) -> Generator[Phase, Received, Tensor]:
-    """Return the combined terms of all ranks, after the three stages of `Hosts`. Each lane is a slice of the tensor."""
+    """Return the combined terms of all ranks, after the three stages of `Hosts`. Each rail is a slice of the tensor."""
     stage_operation = "sum" if operation == "avg" else operation
     local = hosts.local_ranks(rank)
     nothing = _nothing(own.dtype)
     no_ranks = [None] * size
 
-    lanes = [*own.tensor_split(hosts.lanes), *[nothing] * (len(local) - hosts.lanes)]
-    terms = yield _addressed(local, lanes, no_ranks)
-    lane = combine("all_reduce", terms, stage_operation)
+    rails = [*own.tensor_split(hosts.rails), *[nothing] * (len(local) - hosts.rails)]
+    terms = yield _addressed(local, rails, no_ranks)
+    rail = combine("all_reduce", terms, stage_operation)
 
-    # The other hosts' ranks of other lanes get an empty tensor, which shows them what this rank has called.
+    # The other hosts' ranks of other rails get an empty tensor, which shows them what this rank has called.
     remote = [None if each in local else nothing for each in range(size)]
-    lane = yield from _reduce_among(hosts.lane_ranks(rank) or [rank], lane, stage_operation, remote, is_large)
+    rail = yield from _reduce_among(hosts.rail_ranks(rank) or [rank], rail, stage_operation, remote, is_large)
     if operation == "avg":
-        lane = _divided(lane, size)
+        rail = _divided(rail, size)
 
-    sums = yield _addressed(local, [lane] * len(local), no_ranks)
+    sums = yield _addressed(local, [rail] * len(local), no_ranks)
     return torch.cat(list(sums.values()))
 
 
