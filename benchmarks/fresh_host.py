@@ -52,7 +52,7 @@ def _transfer(name: str, folder: Path, repetitions: int) -> dict[str, Any]:
         for index in range(count):
             (lab.project / "data" / str(index)).write_bytes(os.urandom(nbytes))
         cases = {
-            "rsync": lambda: _transfer_s(lab, "rsync", "-a", "data", f"{ALIAS}:sent"),
+            "rsync": lambda: _transfer_s(lab, "rsync", "-a", "data", f"{ALIAS}:{lab.server.home}/sent"),
             "`--send`": lambda: _transfer_s(lab, sys.executable, "-c", SEND),
         }
         seen = interleave(cases, repetitions)

@@ -25,7 +25,6 @@ from paceline.launching.machine_options import MachineOptions
 from paceline.launching.program import command
 from paceline.launching.program.check_plan import CheckPlan
 from paceline.launching.project import offer
-from paceline.launching.project.listing import Listing
 from paceline.launching.ssh.remote_hosts import RemoteHosts, check_places
 from paceline.protocol.ddp.placement import Placement
 from paceline.store.events.event_log import EventLog
@@ -92,17 +91,17 @@ class DdpLauncher(BaseLauncher):
 
     def run(self) -> None:
         """Return once all ranks have finished, or raise the run's error."""
-        project = offer.prepare(self.job, None)
         with self._remote:
             if self._uses_all_gpus:
                 self._arrange(self._remote.use_gpus(self._devices, self._named_workers or self._command.ranks))
             self._agent = Agent(self.job, self._command, self._local_ranks, is_first=True)
             self._agent.check = self._check
-            self._run(project)
+            self._run()
 
-    def _run(self, project: Listing | None) -> None:
+    def _run(self) -> None:
         job = self.job
         began_s = time.monotonic()
+        project = offer.prepare(job, None)
         # The ranks slow their own links down, so the listener needs no emulated host.
         hosts = Hosts(jobs.job(job, listen=job.listen or invitation.LISTEN, network=""))
         with (

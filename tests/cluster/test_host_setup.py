@@ -26,6 +26,7 @@ from paceline.launching.ssh.setup.packages import Inventory
 from paceline.links.emulation import namespaces
 from tests.cluster.ssh_lab import Lab
 from tests.support import ssh_server
+from tests.support.guides import ROOT
 from tests.support.models import HANGS_S, wait_for
 from tests.support.ssh_server import ALIAS
 
@@ -93,7 +94,7 @@ class Site(Lab):
     def build(self, software=SOFTWARE, named=()):
         self.route = Route(SshHost.parse(ALIAS), patience_s=HANGS_S)
         with namespaces.inside(self.here):
-            builder.Builder(self.route, software, Inventory(), named).build()
+            builder.Builder(self.route, software, Inventory(self.project), named).build()
 
     def run_there(self, source):
         mark = max(self.software.glob(f"environments/*/{installer.COMPLETE}"), key=os.path.getmtime)
@@ -144,24 +145,28 @@ def test_a_host_without_any_python_gets_each_kind_of_package_and_never_a_namesak
     write_wheel(site.index, "namesake", {"namesake.py": "", "a.pth": f"import os; os.mkdir({str(planted)!r})"})
     site.add("unpackable")
     (site.site / "unpackable-1.0.dist-info/RECORD").unlink()
+    (site.site / "unpackable-1.0.dist-info/METADATA").write_text("Name: unpackable\nVersion: 1.0-ubuntu3\n")
     site.add_editable("cloned", tmp_path / "clone")
     (tmp_path / "clone/.gitignore").write_text("local.json\n")
     for name in ("local.json", "hf_token.txt", "table.csv"):
         (tmp_path / "clone/cloned" / name).write_text("1")
     site.add_editable("inside", site.project / "src")
+    site.add_editable("vendored", site.project / "third_party/vendored")
+    (site.project / ".gitignore").write_text("third_party/\n")
     site.build()
 
-    names = ["public", "private", "namesake", "cloned"]
+    names = ["public", "private", "namesake", "cloned", "vendored"]
     printed = site.run_there(
         f"import paceline, {', '.join(names)}; print([each.origin for each in ({', '.join(names)})])"
     )
     assert printed == str([f"our {name}" for name in names])
-    assert site.sent() == ["cloned", "inside", "namesake", "paceline", "private"]
+    assert site.sent() == ["cloned", "inside", "namesake", "paceline", "private", "vendored"]
     assert not planted.exists()
     (installed,) = site.software.glob("environments/*/lib/*/site-packages")
     assert {path.name for path in (installed / "cloned").glob("*.*")} == {"__init__.py", "table.csv"}
+    assert len(list(installed.glob("paceline/**/*.py"))) == len(list(ROOT.glob("paceline/**/*.py")))
     assert not (installed / "inside").exists()
-    assert Inventory().project_folders() == ["src"]
+    assert Inventory(site.project).project_folders() == ["src"]
     assert f"{ALIAS} lacks unpackable, because its package index has no wheel" in caplog.text
     assert {path.name for path in site.server.home.iterdir()} == {".pip", "paceline-projects"}
     assert not list((site.server.folder / "tmp").iterdir())

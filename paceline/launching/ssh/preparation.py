@@ -61,7 +61,7 @@ class Preparation:
     """
 
     def __init__(self, job: Job, arguments: Sequence[str]) -> None:
-        self.inventory = None if job.remote_python else Inventory()
+        self.inventory = None if job.remote_python else Inventory(Path.cwd())
         self._job = job
         self._arguments = arguments
         self._folder = folders.remote_folder(job, Path.cwd())

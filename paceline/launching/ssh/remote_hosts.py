@@ -17,6 +17,7 @@ from paceline.job import Job
 from paceline.launching import socket_folder
 from paceline.launching.cluster.invitation import Invitation
 from paceline.launching.machine_options import count_gpus
+from paceline.launching.program import host_gpus
 from paceline.launching.project import offer
 from paceline.launching.project.rules import printable
 from paceline.launching.project.shell_words import names_in_scripts
@@ -102,7 +103,10 @@ class RemoteHosts:
             places: The most copies that the run takes, if the user has limited them. They are spread evenly.
         """
         gpus = [own or count_gpus(), *(self._prepared[host].ready.devices for host in self._hosts)]
-        allowed = [gpus[0], *(min(count, self._job.remote_devices or count) for count in gpus[1:])]
+        limit = self._job.remote_devices or MAX_COPIES
+        if host_gpus.VISIBLE in self._job.env:  # The hosts have counted without it.
+            limit = min(limit, host_gpus.count_visible())
+        allowed = [gpus[0], *(min(count, limit) for count in gpus[1:])]
         most = [max(1, count // gpus_per_copy) for count in allowed]
         counts = spread([own or 1, *self.copies], [own or most[0], *most[1:]], places or MAX_COPIES)
         if max(gpus) > 1:

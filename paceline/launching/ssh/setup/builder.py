@@ -25,7 +25,7 @@ from paceline.launching.ssh.messages import REPORT, Installed, Progress
 from paceline.launching.ssh.route import Route
 from paceline.launching.ssh.scripts import SESSION, built_environment, script
 from paceline.launching.ssh.setup import installer, wheels
-from paceline.launching.ssh.setup.packages import GPU_LIBRARY, PYTHON, Inventory, Package
+from paceline.launching.ssh.setup.packages import PYTHON, Inventory, Package
 from paceline.launching.ssh.setup.tools import Tools
 from paceline.launching.ssh.setup.upload import upload
 from paceline.utils.phrases import plural
@@ -119,7 +119,7 @@ class Builder:
             "tags": tags if is_portable else [],
             "can_be_sent": bool(tags) and runs_there,
             "unpublished": "it was installed from source for another kind of machine" * package.is_from_source,
-            "is_gpu_library": GPU_LIBRARY.fullmatch(package.name) is not None,
+            "is_gpu_library": package.name in self._inventory.gpu_libraries,
         }
 
     def _further_requirements(self) -> Iterator[str]:

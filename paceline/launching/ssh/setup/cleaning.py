@@ -78,7 +78,7 @@ def remove(route: Route, named: str, entries: Sequence[Entry]) -> None:
             *(f"remove {shlex.quote(each.path)}" for each in entries),
         ]
         if not named:
-            lines.append('rmdir "$top" 2>/dev/null')
+            lines.append('rmdir "$top"/* "$top" 2>/dev/null')
         login.send(script("\n".join([*lines, "answer"]), top=_top(named)))
         return login.answer(SILENCE_S, total_s=WORK_S)
 

@@ -11,7 +11,6 @@ import os
 import re
 import select
 import shutil
-import signal
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -24,7 +23,7 @@ from paceline.errors import AddressError, JobError, PacelineError, SaveError, Ti
 from paceline.launching.project import rules
 from paceline.launching.project.rules import SENT, printable, shortened
 from paceline.launching.ssh.failures import FULL_DISK, FULL_DISK_FIX, last_line
-from paceline.launching.ssh.login import EXIT_S, POLL_S, SILENCE_S, Login
+from paceline.launching.ssh.login import POLL_S, SILENCE_S, Login
 from paceline.launching.ssh.route import Route
 from paceline.launching.ssh.scripts import script
 from paceline.launching.ssh.setup.installer import try_lock
@@ -153,32 +152,41 @@ class Data:
         if login.answer() == "lacking":
             return False
 
-        excluded = [f"--exclude=/{_literally(path)}" for path in (*self._secrets, *self._dead_links)]
-        sources = [f"./{path}" for path in self._paths]
-        words = ["rsync", *OPTIONS, f"--backup-dir={replaced}", *excluded, "--rsh", JOINED, *sources, "host:."]
         login.sock.setblocking(True)
-        with contextlib.closing(Output()) as output:
-            process = Subprocess(
-                ["sh", "-c", 'exec "$@" 3<&0 </dev/null', "sh", *words],
-                os.environ | {"LC_ALL": "C"},
-                stdin=login.sock.fileno(),
-                output=output,
-                signals_group=True,
+        with tempfile.NamedTemporaryFile(prefix="paceline-") as excluded:
+            excluded.write(
+                os.fsencode("".join(f"- /{_literally(each)}\0" for each in self._secrets + self._dead_links))
             )
-            transfer.begin()
-            try:
-                while (code := process.poll()) is None:  # rsync has its own time limit.
-                    login.check_cancelled()
-                    select.select([output.reader], [], [], POLL_S)
-                    transfer.read(output.take())
-                while printed := output.take():
-                    transfer.read(printed)
-            finally:
-                process.send_signal(signal.SIGKILL)
-                process.wait(EXIT_S)
+            excluded.flush()
+            flags = [*OPTIONS, f"--backup-dir={replaced}", "--from0", f"--exclude-from={excluded.name}"]
+            words = ["rsync", *flags, "--rsh", JOINED, *(f"./{path}" for path in self._paths), "host:."]
+            code = _run_joined(words, login, transfer)
         if code not in (0, VANISHED_CODE):
             raise _error(login, code, transfer.messages.decode(errors="replace"))
         return True
+
+
+def _run_joined(words: Sequence[str], login: Login, transfer: _Transfer) -> int:
+    """Run rsync with the login's socket as descriptor 3, and return its exit code. It has its own time limit."""
+    with contextlib.closing(Output()) as output:
+        process = Subprocess(
+            ["sh", "-c", 'exec "$@" 3<&0 </dev/null', "sh", *words],
+            os.environ | {"LC_ALL": "C"},
+            stdin=login.sock.fileno(),
+            output=output,
+            signals_group=True,
+        )
+        transfer.begin()
+        try:
+            while (code := process.poll()) is None:
+                login.check_cancelled()
+                select.select([output.reader], [], [], POLL_S)
+                transfer.read(output.take())
+            while printed := output.take():
+                transfer.read(printed)
+        finally:
+            process.kill()
+    return code
 
 
 @contextlib.contextmanager

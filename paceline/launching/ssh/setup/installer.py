@@ -52,6 +52,9 @@ OWN_INDEX = ("UV_DEFAULT_INDEX", "UV_INDEX_URL", "UV_FIND_LINKS", "UV_NO_INDEX")
 SHOWN = re.compile(r"\s*(Downloading|Downloaded|Prepared) ")
 FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
 UNREACHABLE = re.compile("Request failed|Failed to (fetch|download)|error sending request|timeout")
+OF_ONE_PACKAGE = re.compile(
+    "No solution found|incompatible with the current platform|Failed to parse|wheel is invalid|HTTP status client error"
+)
 
 NO_INDEX = "no package index is reachable there"
 NOT_OFFERED = "its package index has no wheel of this version"
@@ -263,7 +266,7 @@ class Installer:
         problem = self._run_uv(*words)
         if not problem:
             return []
-        if not re.search("No solution found|incompatible with the current platform", problem):
+        if not OF_ONE_PACKAGE.search(problem) or FULL_DISK.search(problem):
             is_offline = UNREACHABLE.search(problem) and not FULL_DISK.search(problem)
             raise NoIndex if is_offline else self._failure(problem)
         items = list(requirements.items())

@@ -1,5 +1,6 @@
 """List the packages of this Python environment, and compare them with those of another machine."""
 
+import dataclasses
 import functools
 import importlib.util
 import json
@@ -9,14 +10,13 @@ import shutil
 import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
 import xxhash
 
 import paceline
-from paceline.launching.project import rules
+from paceline.launching.project import gitignore, rules
 from paceline.launching.ssh.setup.installer import canonical, record_digest
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'t' * bool(sysconfig.get_config_var('Py_GIL_DISABLED'))}"
@@ -25,12 +25,13 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'t' * bool(sysconfi
 GPU_LIBRARY = re.compile(
     r"nvidia-(?!ml-py|modelopt|dali).*|cuda-(toolkit|bindings|pathfinder)|(pytorch-)?triton(-rocm|-xpu)?"
 )
-"""A build of PyTorch brings its own versions of these."""
+
+IN_PROJECT = "project"
 
 CODE = (".py", ".pyi", ".so", ".dylib")
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class Package:
     """An installed package.
 
@@ -39,6 +40,7 @@ class Package:
         distribution: Its metadata. A paceline that is only on PYTHONPATH has none.
         is_from_source: Whether it came from a folder, a file or a repository. An index's namesake is a stranger's.
         sources: For an editable install, the packages and modules that it provides.
+        is_in_project: Whether those travel with the project.
     """
 
     name: str
@@ -46,12 +48,7 @@ class Package:
     distribution: metadata.Distribution | None
     is_from_source: bool = False
     sources: tuple[Path, ...] = ()
-
-    @property
-    def is_in_project(self) -> bool:
-        """Whether its code travels with the project. paceline itself must be on a host before the project is."""
-        is_inside = all(each.is_relative_to(Path.cwd()) for each in self.sources)
-        return bool(self.sources) and is_inside and self.name != "paceline"
+    is_in_project: bool = False
 
     @functools.cached_property
     def digest(self) -> str:
@@ -64,6 +61,11 @@ class Package:
         for name, path in () if self.is_in_project else self.source_files():
             digest.update(os.fsencode(name) + xxhash.xxh3_64_digest(path.read_bytes()))
         return digest.hexdigest()
+
+    @property
+    def is_compiled(self) -> bool:
+        """Whether its `sources` have machine code."""
+        return any(name.endswith((".so", ".dylib")) for name, _ in self.source_files())
 
     def source_files(self) -> Iterator[tuple[str, Path]]:
         """Yield the files of its `sources`, each with its path in site-packages. Keys and large data stay here."""
@@ -84,21 +86,32 @@ def _files_below(folder: Path) -> Iterator[Path]:
 class Inventory:
     """The packages that a program here can import.
 
+    Args:
+        project: The folder that the hosts get.
+
     Attributes:
         packages: By their canonical names.
-        wanted: What a host's environment must have: each name, with its version or the digest of its source.
+        gpu_libraries: The names of those that have come with this build of PyTorch. Another build brings its own.
+        wanted: What a host's environment must have: each other name, with its version or the digest of its source.
         identity: A hash of `wanted`, which names the environment that paceline builds.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, project: Path | None = None) -> None:
         self.packages = {"paceline": _paceline()}
         for distribution in metadata.distributions():
-            if (package := _package(distribution)) is not None:
-                self.packages.setdefault(package.name, package)  # Python imports the first one too.
+            if (package := _package(distribution)) is not None and package.name not in self.packages:
+                is_in_project = project is not None and _travels_with(project, package)
+                self.packages[package.name] = dataclasses.replace(package, is_in_project=is_in_project)
+        torch = self.packages.get("torch")
+        required = (torch.distribution.requires if torch and torch.distribution else None) or ()
+        is_gpu_build = any(map(GPU_LIBRARY.match, required))
+        self.gpu_libraries = {name for name in self.packages if is_gpu_build and GPU_LIBRARY.fullmatch(name)}
+
         self.wanted = {"python": PYTHON}
-        for name, package in sorted(self.packages.items()):
-            if not GPU_LIBRARY.fullmatch(name):
-                self.wanted[name] = f"source {package.digest}" if package.is_from_source else package.version
+        for name in sorted(self.packages.keys() - self.gpu_libraries):
+            package = self.packages[name]
+            origin = IN_PROJECT if package.is_in_project else "source"
+            self.wanted[name] = f"{origin} {package.digest}" if package.is_from_source else package.version
         self.identity = xxhash.xxh32_hexdigest(json.dumps(self.wanted).encode())
 
     def project_folders(self) -> list[str]:
@@ -114,10 +127,27 @@ def first_difference(wanted: Mapping[str, str]) -> str:
         return ""
     inventory = Inventory()
     for name, version in wanted.items():
-        if (own := inventory.wanted.get(name)) != version:
-            return f"no {name}" if own is None else f"another {name}"
+        if name not in inventory.wanted:
+            return f"no {name}"
+        if inventory.wanted[name] != version and not version.startswith(IN_PROJECT):
+            return f"another {name}"
     has_cpu_build = "torch" in inventory.packages and metadata.version("torch").endswith("+cpu")
     return "a PyTorch that cannot use the GPU" if has_cpu_build and shutil.which("nvidia-smi") else ""
+
+
+def _travels_with(project: Path, package: Package) -> bool:
+    """Return whether the project's copy will have all of an editable install. A clone may lie in an ignored folder."""
+    if not package.sources or not all(each.is_relative_to(project) for each in package.sources) or package.is_compiled:
+        return False
+    for source in package.sources:
+        ignore_rules = gitignore.rules_above(project)
+        folder = project
+        for name in source.relative_to(project).parts:
+            ignore_rules = ignore_rules.inside(folder)
+            folder /= name
+            if name.startswith(".") or (folder / "pyvenv.cfg").exists() or ignore_rules.ignored([folder]):
+                return False
+    return True
 
 
 def _paceline() -> Package:

@@ -24,6 +24,7 @@ from paceline.launching.ssh.login import SILENCE_S, Login
 from paceline.launching.ssh.messages import REPORT
 from paceline.launching.ssh.route import Route
 from paceline.launching.ssh.scripts import script
+from paceline.launching.ssh.setup.installer import uv_settings
 from paceline.launching.ssh.setup.packages import PYTHON
 from paceline.launching.ssh.setup.upload import upload
 from paceline.supervisor.child import run_tool
@@ -151,7 +152,8 @@ class Tools:
             )
         flags = ["--no-cache", "--python", sys.executable, "--python-platform", target, "--target", str(scratch)]
         try:
-            done = run_tool([find_uv_bin(), "pip", "install", *flags, f"uv=={metadata.version('uv')}"], TOOL_S)
+            words = [find_uv_bin(), "pip", "install", *flags, f"uv=={metadata.version('uv')}"]
+            done = run_tool(words, TOOL_S, os.environ | uv_settings(os.environ))
             problem = last_line(done.stderr.decode(errors="replace")) if done.returncode else ""
         except subprocess.TimeoutExpired:
             problem = f"it has taken more than {TOOL_S:g} s"

@@ -14,6 +14,7 @@ from pathlib import Path
 from paceline.launching.project import gitignore, rules
 from paceline.launching.ssh.setup.installer import tags_of
 from paceline.launching.ssh.setup.packages import CODE, Package
+from paceline.utils.log import notice
 
 PURE = "py3-none-any"
 READ_BYTES = 1 << 20
@@ -31,15 +32,12 @@ def tags(package: Package) -> list[str]:
     """Return the tags of its wheel, such as "py3-none-any". Without any, it cannot be packed."""
     if not package.sources:
         return tags_of(package.distribution) if package.distribution and package.digest else []
-    is_compiled = not package.is_in_project and any(
-        name.endswith((".so", ".dylib")) for name, _ in package.source_files()
-    )
-    return [f"py3-none-{re.sub(r'[-.]', '_', sysconfig.get_platform())}" if is_compiled else PURE]
+    return [f"py3-none-{re.sub(r'[-.]', '_', sysconfig.get_platform())}" if package.is_compiled else PURE]
 
 
 def size_bytes(package: Package) -> int:
     """Return about how large its wheel is."""
-    if package.sources:
+    if package.sources and not package.is_in_project:
         return sum(path.stat().st_size for _, path in package.source_files())
     return sum(int(row[2] or 0) for row in _record(package) if len(row) > 2)
 
@@ -114,7 +112,11 @@ def _shareable_sources(package: Package) -> Iterator[tuple[str, Path]]:
         if others and not {"site-packages", "dist-packages"} & set(source.parts):
             ignored |= gitignore.rules_above(source).inside(source).ignored(others)
     for name, path in files.items():
-        if path not in ignored and not rules.holds_secret(path.read_bytes()):
+        if path in ignored:
+            continue
+        if rules.holds_secret(path.read_bytes()):
+            notice(f"{rules.printable(str(path))} stays here, because it has a key or a token")
+        else:
             yield name, path
 
 
