@@ -54,7 +54,7 @@ def test_the_help_of_run_begins_with_one_screen_of_everyday_flags(capsys, monkey
     first_screen = "\n".join(capsys.readouterr().out.splitlines()[:24])
     flags = re.findall(r"^ *(--[a-z-]+) .*\. *$", first_screen, re.MULTILINE)
     settings = {f"--{field.name.replace('_', '-')}" for field in dataclasses.fields(Job)}
-    assert len(flags) == 12
+    assert len(flags) == 13
     assert set(flags) <= settings | {"--preset", *OWN_FLAGS["run"]}
 
 

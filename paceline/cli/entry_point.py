@@ -141,6 +141,8 @@ def settings_as_sets(argv: Sequence[str]) -> list[str]:
             return [*out, "--set", f"{key}={json.dumps([*rest], ensure_ascii=False)}"]
         if out[:1] == ["run"] and word != "-h" and not (word.startswith("--") or word.lower().endswith(".toml")):
             fix = f"put the settings first, and `--` before the command: paceline run --machines 2 -- {word} ..."
+            if out[-1].startswith("send=") and "--" in argv:
+                fix = f"repeat the flag for each path: --send {word}"
             raise JobError(f"{word!r} is not a setting", fix)
         flag, equals, value = word.partition("=")
         if not flag.startswith("--") or flag in own:

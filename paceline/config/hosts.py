@@ -93,12 +93,14 @@ def in_project(path: str) -> str:
 
 def _check_sent(path: str) -> None:
     if not path.isprintable() or not path:
-        raise JobError(f"send names {path!r}, which is empty or has unprintable characters", "name its folder")
+        raise JobError(f"--send names {path!r}, which is empty or has unprintable characters", "name its folder")
     if path == ".":
         raise JobError(
-            "send names the whole project", "its code travels anyway, so name only the data, as in --send data"
+            "--send names the whole project", "its code travels anyway, so name only the data, as in --send data"
         )
     if os.path.isabs(path) or os.path.normpath(path).partition("/")[0] == "..":
         name = shlex.quote(os.path.basename(os.path.normpath(path)))
         fix = f"link it with `ln -s {shlex.quote(path)} .`, let the program read {name}, and give --send {name}"
-        raise JobError(f"send names {path}, which is outside the project, where paceline writes nothing on a host", fix)
+        raise JobError(
+            f"--send names {path}, which is outside the project, where paceline writes nothing on a host", fix
+        )

@@ -168,6 +168,28 @@ def test_a_program_that_misses_a_file_gets_the_flag_that_sends_it(lab, plain_wei
     lab.start(command.format("")).expect_exit(1)  # Data that is no longer kept up to date must not be read.
 
 
+def test_a_program_that_has_joined_and_names_no_path_gets_that_flag_too(lab):
+    loading = """
+import os, pathlib, time, paceline
+worker = paceline.join()
+config = pathlib.Path("base" + "-model", "config.json")
+was_read = pathlib.Path(os.environ["GATES"], "read")
+if not config.exists():
+    while not was_read.exists():
+        time.sleep(0.02)
+    raise OSError("cannot reach the model hub")
+config.read_text()
+was_read.touch()
+"""
+    (lab.project / "train.py").write_text(loading + PROGRAM.replace("    worker = paceline.join()\n", ""))
+    (lab.project / ".gitignore").write_text("base-model/\n")
+    (lab.project / "base-model").mkdir()
+    (lab.project / "base-model/config.json").touch()
+    fix = lab.start(f"run --hosts {ALIAS} -- python train.py").expect_exit(1).rpartition("fix: ")[2]
+    assert "add `--send base-model`" in fix
+    assert f"log/host-{ALIAS}.log" in fix
+
+
 # GPUs -----------------------------------------------------------------------------------------------------------------
 
 SAYS_DEVICE = (

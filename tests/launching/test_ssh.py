@@ -89,6 +89,7 @@ def test_a_host_that_could_be_more_than_text_is_refused(text):
         ("train a.py:train --hosts a", "only `paceline run`"),
         ("serve --hosts a", "only `paceline run`"),
         ("check --hosts a --workers 2 -- python x.py", "cannot use --hosts"),
+        ("run --hosts a --send data model -- x", "--send model"),
         ("run --send data -- x", "without hosts"),
         ("run --hosts a --send ../data -- x", "ln -s ../data ."),
         ("run --hosts a --send ./ -- x", "the whole project"),
@@ -222,6 +223,7 @@ def test_the_script_finds_a_conda_environment_and_passes_an_odd_folder_as_text(t
         (0, "Error: Your SSH client doesn't support PTY", ScriptError, "direct ssh address"),
         (255, "exec request failed on channel 0", ScriptError, "runs no commands"),
         (142, 'Please login as the user "ubuntu" rather than the user "root".', ScriptError, "ubuntu"),
+        (1, "mkdir: cannot create directory '/workspace': Permission denied", SaveError, "name another one"),
         (2, "tar: uv: Cannot write: No space left on device", SaveError, "--remote-folder"),
     ],
 )

@@ -30,7 +30,7 @@ def advice(tmp_path, monkeypatch):
     monkeypatch.delenv("HF_TOKEN", raising=False)
     job = jobs.job(hosts="gpu2", send="sent", command=["python", "train.py"])
     ready = Ready("/env/bin/python", os.path.dirname(COPY), "gpu2", missing={"pyyaml": "its index has none"})
-    return Advice(job, "gpu2", ready, list_project(project, project / "runs", sent=job.send))
+    return Advice(job, "gpu2", ready, list_project(project, project / "runs", sent=job.send), project)
 
 
 @pytest.mark.parametrize(

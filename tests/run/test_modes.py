@@ -46,7 +46,7 @@ def test_other_settings_leave_the_run_on_two_machines(flags):
 def test_hosts_change_only_where_the_copies_run(flags):
     """A host may be lost, and needs the project."""
     sets = settings_as_sets(["run", *flags.split(), "--hosts", "gpu2", "--", "train.py", "a b"])[2::2]
-    with_hosts = _with_hosts(_job("", sets, ""), "", sets, "", devices=1)
+    with_hosts = _with_hosts(_job("", sets, ""), "", sets, "", count=2)
     assert jobs.job(with_hosts, hosts=[], offer_project=False, fewest_machines=0) == job_of(flags)
 
 

@@ -10,6 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 from paceline.job import Job
+from paceline.launching.program.files.journal import Journal, upwards
 from paceline.launching.project import rules
 from paceline.launching.project.listing import Listing
 from paceline.launching.project.rules import Reason, printable
@@ -33,9 +34,11 @@ class Advice:
 
     Args:
         listing: The project, if it is offered.
+        run: The run folder, whose journal has the files that the program has read here.
     """
 
-    def __init__(self, job: Job, host: str, ready: Ready, listing: Listing | None) -> None:
+    def __init__(self, job: Job, host: str, ready: Ready, listing: Listing | None, run: Path) -> None:
+        self._run = run
         self._job = job
         self._host = host
         self._ready = ready
@@ -47,15 +50,18 @@ class Advice:
         return self._for_package(messages) or self._for_files(messages) or self._for_token(messages)
 
     def guess(self) -> str:
-        """Name the files that have stayed here although the project mentions them, for an error without a path."""
+        """Name the files that have stayed here although the program reads or mentions them, whatever the error."""
+        if read := self._read_here():
+            names = rules.shortened(read, MAX_PATHS)
+            return f"the program reads {names}, which has stayed here, so add `{self._flags(read)}`"
         texts = list(self._job.command)
         for file in self._listing.files:
             if file.path.endswith(TEXT_SUFFIXES):
                 with contextlib.suppress(OSError):
                     texts.append(Path(self._listing.root, file.path).read_text(errors="replace"))
         text = " ".join(f"'{each}'" for each in texts)
-        stayed = self._grouped([path for reason in DATA_REASONS for path in self._withheld(reason)])
-        paths = [path for path in stayed if re.search(rf"""["'=/]{re.escape(path)}["'/]""", text)][:MAX_PATHS]
+        stayed = self._stayed()
+        paths = [path for path in stayed if re.search(rf"""(["'=/]|: ){re.escape(path)}["'/\n]""", text)][:MAX_PATHS]
         return f"if the program reads {printable(', '.join(paths))}, add `{self._flags(paths)}`" if paths else ""
 
     def _for_package(self, messages: str) -> str:
@@ -82,7 +88,8 @@ class Advice:
                 groups = self._grouped(withheld) if reason in DATA_REASONS else missed
                 paths = [path for path in groups if any(rules.is_below(each, [path]) for each in missed)][:MAX_PATHS]
                 names = rules.shortened(missed, MAX_PATHS)
-                return f"{names} has stayed on this machine ({reason}), so add `{self._flags(paths)}`"
+                flags = self._flags([*paths, *self._read_here()])
+                return f"{names} has stayed on this machine ({reason}), so add `{flags}`"
         outside = sorted(path for path in named if os.path.isabs(path) or path.startswith("../"))
         if outside and NOT_FOUND.search(messages):
             link = shlex.quote(os.path.basename(outside[0]))
@@ -109,6 +116,15 @@ class Advice:
             if os.path.exists(path) and not is_hosts_own and not rules.is_below(path, self._job.send):
                 yield path
 
+    def _read_here(self) -> list[str]:
+        """Return what has stayed here although the program has opened it. Native code, as of pyarrow, is not seen."""
+        journal = Journal(str(self._run), self._listing.root)
+        read = {each for path in journal.inputs for each in upwards(journal.stored(path))}
+        return [path for path in self._stayed() if path in read][:MAX_PATHS]
+
+    def _stayed(self) -> list[str]:
+        return self._grouped([path for reason in DATA_REASONS for path in self._withheld(reason)])
+
     def _withheld(self, reason: Reason) -> list[str]:
         return [path.rstrip("/") for path in self._listing.withheld.get(reason, ())]
 
@@ -122,4 +138,4 @@ class Advice:
         )
 
     def _flags(self, paths: Sequence[str]) -> str:
-        return printable(" ".join(f"--send {shlex.quote(path)}" for path in (*self._job.send, *paths)))
+        return printable(" ".join(f"--send {shlex.quote(path)}" for path in dict.fromkeys([*self._job.send, *paths])))

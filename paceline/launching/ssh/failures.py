@@ -95,6 +95,10 @@ def login_error(host: SshHost, exit_code: int | None, printed: str) -> PacelineE
             return ScriptError(f"{host.text} {cause}{said}", fix.format(ssh=f"ssh {words}"))
     if re.search(FULL_DISK, printed):
         return SaveError(f"the disk of {host.text} is full{said}", FULL_DISK_FIX.format(host=host.text))
+    if re.search("^(mkdir|mktemp): ", printed, re.MULTILINE):
+        return SaveError(
+            f"cannot write to the folder on {host.text}{said}", "name another one with --remote-folder PATH"
+        )
     if exit_code is None or exit_code < 0:
         fix = f"check that `ssh {words} true` returns at once, and that no start-up file of its shell waits for input"
         return AddressError(f"{host.text} has not answered in time{said}", fix)

@@ -83,7 +83,7 @@ class HostDriver:
         self._environment = environment
         self._advice = advice
         self._connect = connect
-        self._log = log
+        self.log = log
         self._output_bytes = 0
         self._screen = Screen()
         self._lines = deque[str](maxlen=SHOWN_LINES)
@@ -114,6 +114,11 @@ class HostDriver:
 
     def wait(self) -> None:
         self._thread.join(max(0.0, self._end_at_s - time.monotonic()) + 2 * END_S)
+
+    @property
+    def has_traceback(self) -> bool:
+        """Whether its latest output is that of an exception."""
+        return any(map(FRAME.search, list(self._lines)))
 
     def advice(self, error: str = "", is_blamed: bool = True) -> str:
         """Return the fix for a failure that may come from something that this host lacks, and otherwise "".
@@ -217,7 +222,7 @@ class HostDriver:
         self._state = state
         if not state.starts and self._has_asked and not earlier.has_joined:
             what = f"on {self._host.text}: paceline has ended before its program had joined"
-            self._restart_after(WorkerLost(what, f"see {self._log}"))
+            self._restart_after(WorkerLost(what, f"see {self.log}"))
         elif not state.starts:  # The agent is new, perhaps because the host has rebooted.
             self._join_at_s = -math.inf
         elif state.exit_code is None:
@@ -229,7 +234,7 @@ class HostDriver:
 
     def _on_failure(self, exit_code: int) -> None:
         self._lines.extend(self._screen.end())
-        error = failures.join_error(self._host, exit_code, self._lines, self._log)
+        error = failures.join_error(self._host, exit_code, self._lines, self.log)
         has_left = exit_code < 0 or exit_code in ORDERLY_CODES
         if not has_left and (self.has_trained or not self._was_cut):
             self._show_traceback()
@@ -283,13 +288,12 @@ class HostDriver:
     def _show_traceback(self) -> None:
         """Show the end of the program's own output, if it has a traceback or the join's error refers to it."""
         lines = [line for line in self._lines if line.strip() and not line.startswith((PREFIX, "error: ", "  fix: "))]
-        has_traceback = any(FRAME.search(line) for line in lines)
         is_referred_to = any(line.startswith("  fix: ") and "output" in line for line in self._lines)
-        if lines and (has_traceback or is_referred_to):
+        if lines and (self.has_traceback or is_referred_to):
             logger.warning("the last output of %s follows", self._host.text)
             for line in lines:  # Each line names its host, because other hosts' lines may come in between.
                 logger.warning("%s: %s", self._host.text, printable(line))
 
     def _write_log(self, data: bytes) -> None:
-        with contextlib.suppress(OSError), self._log.open("ab") as file:  # A full disk must not cut the host off.
+        with contextlib.suppress(OSError), self.log.open("ab") as file:  # A full disk must not cut the host off.
             file.write(data)

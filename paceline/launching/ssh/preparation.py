@@ -15,7 +15,6 @@ from paceline.launching.ssh import failures, find_python, folders
 from paceline.launching.ssh.login import Login
 from paceline.launching.ssh.messages import Found, Ready
 from paceline.launching.ssh.route import Route
-from paceline.launching.ssh.setup.builder import Builder
 from paceline.launching.ssh.setup.data import Data
 from paceline.launching.ssh.setup.packages import Inventory
 
@@ -82,6 +81,8 @@ class Preparation:
             python = printable(unlike.python)
             said = f"{python} on {route.host.text} has {printable(unlike.difference)}"
             logger.info("%s. To use it all the same, add --remote-python %s", said, python)
+        from paceline.launching.ssh.setup.builder import Builder  # Most runs start sooner without it.
+
         Builder(route, self._software, inventory, self._job.env).build()
         if not isinstance(found := _open(route, text), PreparedHost):
             what = f"the environment that was built on {route.host.text} has vanished"

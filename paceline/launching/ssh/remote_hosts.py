@@ -36,6 +36,7 @@ from paceline.utils.phrases import plural
 logger = logging.getLogger(__name__)
 
 CONNECT_S = 2.0
+OTHER_MACHINE = re.compile(r"((?:machine|worker|rank) [1-9]\d*)")
 MAX_COPIES = int(RANGES["machines"][1])
 
 FINISH_S = 20.0
@@ -120,6 +121,10 @@ class RemoteHosts:
     def add_advice(self, error: PacelineError) -> None:
         """Put a fix before the error's own if its cause may be something that a host lacks."""
         blamed = [driver for host, driver in self._drivers.items() if self._is_named_in(error.what, host)]
+        if not blamed and (number := OTHER_MACHINE.match(error.what)):  # Only its output tells which host that is.
+            blamed = [driver for driver in self._drivers.values() if driver.has_traceback]
+            if len(blamed) == 1:
+                error.fix = error.fix.replace(f"the output of {number[1]}", str(blamed[0].log))
         suspects = blamed or (self._drivers.values() if isinstance(error, CheckFailed | DataError) else ())
         if advice := next(filter(None, (each.advice(error.what, is_blamed=bool(blamed)) for each in suspects)), ""):
             error.fix = f"{advice}. Otherwise, {error.fix}" if error.fix else advice
@@ -153,7 +158,7 @@ class RemoteHosts:
             )
             name = re.sub(r"[^\w.@-]+", "-", host.text).strip("-")
             log = (self._logs or folder / "log") / f"host-{name}.log"
-            advice = Advice(job, host.text, prepared.ready, listing)
+            advice = Advice(job, host.text, prepared.ready, listing, folder)
             driver = HostDriver(prepared, attach, environment, advice, functools.partial(_connect, own.address), log)
             driver.start()
             self._drivers[host] = driver

@@ -102,6 +102,8 @@ class Data:
         for path in paths:
             if not os.path.exists(path):
                 fix = "check its spelling. A resumed run keeps --send, unless you give --no-send"
+                if "," in path:
+                    fix = "repeat the flag for each path, as in --send data --send model"
                 raise JobError(f"--send names {printable(path)}, which does not exist in {Path.cwd()}", fix)
         for path in self._paths:
             self._add(path, paths, above=())
@@ -237,6 +239,7 @@ class _Transfer:
         self.messages = b""
         self._progress = TransferProgress(what, total_bytes)
         self._completed_bytes = 0
+        self._reached_bytes = 0
         self._unfinished = b""
 
     def begin(self) -> None:
@@ -250,7 +253,8 @@ class _Transfer:
                 self.messages = self.messages[-KEPT_OUTPUT_BYTES:] + line + b"\n"
                 continue
             position = self._completed_bytes + int(re.sub(rb"\D", b"", found[1]))
-            self._progress.reach(position)
+            self._reached_bytes = max(self._reached_bytes, position)  # After a cut, rsync reads a file from its start.
+            self._progress.reach(self._reached_bytes)
             if found[2]:
                 self.files += 1
                 self._completed_bytes = position
