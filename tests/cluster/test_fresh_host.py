@@ -6,8 +6,10 @@ import re
 import shlex
 import shutil
 import signal
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
@@ -85,6 +87,11 @@ def test_cleaning_spares_a_running_program_and_the_users_own_files(lab):
     folder = shlex.quote(f"--remote-folder=~/{own.name}")
     run = lab.start_held(f"run --hosts {ALIAS} {folder} {TWO_HALVES} -- python train.py")
     assert "a run is using" in lab.start(f"clean --hosts {ALIAS} {folder} --yes").expect_exit(2)
+
+    # Another account has a folder of the same name, and no run.
+    with tempfile.TemporaryDirectory() as other, Lab(Path(other)) as neighbour:
+        (neighbour.server.home / own.name / ".paceline").mkdir(parents=True)
+        assert "Removed" in neighbour.start(f"clean --hosts {ALIAS} {folder} --yes").expect_exit()
     lab.release()
     run.expect_exit()
     lab.start(f"clean --hosts {ALIAS} {folder} --yes").expect_exit()

@@ -203,7 +203,7 @@ def test_the_script_finds_a_conda_environment_and_passes_an_odd_folder_as_text(t
         text=True,
         timeout=HANGS_S,
     )
-    assert found.stdout.splitlines() == ["-P", "-m", find_python.SESSION, folder, "first"]
+    assert found.stdout.splitlines() == ["-P", "-m", find_python.SESSION, f"{tmp_path}/{folder}", "first"]
 
 
 # Explanations ---------------------------------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ def in_python(python: str, folder: str, arguments: Sequence[str]) -> str:
         folder: The folder on the host that receives the project.
         arguments: Those of `session.py`.
     """
-    return script(_trying([f"try {word(python)}"], {}, folder, arguments))
+    return script(_trying([f"try {word(python)}"], {}, arguments), folder=folder)
 
 
 def anywhere(software: str, identity: str, wanted: Mapping[str, str], folder: str, arguments: Sequence[str]) -> str:
@@ -64,7 +64,7 @@ def anywhere(software: str, identity: str, wanted: Mapping[str, str], folder: st
         # A new container keeps a rented disk, but perhaps not the interpreter that the environment links to.
         f'if [ -f "$built/{COMPLETE}" ] && [ -x "$built/bin/python" ]; then start "$built/bin/python"; fi',
     ]
-    return script(_trying([*built, *_search(folder)], wanted, folder, arguments), software=software)
+    return script(_trying([*built, *_search(folder)], wanted, arguments), software=software, folder=folder)
 
 
 def start_session(text: str, login: Login) -> Ready | list[Found]:
@@ -81,9 +81,9 @@ def start_session(text: str, login: Login) -> Ready | list[Found]:
                 return found
 
 
-def _trying(commands: Sequence[str], wanted: Mapping[str, str], folder: str, arguments: Sequence[str]) -> str:
+def _trying(commands: Sequence[str], wanted: Mapping[str, str], arguments: Sequence[str]) -> str:
     lines = [
-        f'start() {{ exec "$1" -P -m {SESSION} {shlex.join([folder, *arguments])}; }}',
+        f'start() {{ exec "$1" -P -m {SESSION} "$folder" {shlex.join(arguments)}; }}',
         "try() {",
         '  if [ -d "$1" ]; then set -- "$1/bin/python"; fi',
         '  case $1 in -*) set -- "./$1";; esac',

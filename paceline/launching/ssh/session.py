@@ -37,7 +37,7 @@ POLL_S = 1.0
 
 
 def main(folder_text: str, *at_first_login: str) -> int:
-    folder = Path(os.path.expanduser(folder_text)).absolute()
+    folder = Path(folder_text)
     ready = Ready(sys.executable, str(folder), socket.gethostname(), missing=built_environment.enter())
     try:
         if at_first_login:  # A later login must reach the agent even if the disk has filled up since.

@@ -35,7 +35,7 @@ entry software "$top/{folders.SOFTWARE}"
 
 REMOVE = f"""{HEARTBEATS}
 running=$(ps -A -ww -o args= 2>/dev/null || cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\000' ' ')
-case $running in *"{SESSION} $prefix"*|*" $top/{folders.SOFTWARE}/"*) answer busy; exit;; esac
+case "$running " in *"{SESSION} $top"[!a-zA-Z0-9_.-]*|*" $top/{folders.SOFTWARE}/"*) answer busy; exit;; esac
 remove() {{
   chmod -R u+w "$1" 2>/dev/null
   rm -rf "$1" "${{1%/*}}/.${{1##*/}}.lock" || exit
@@ -73,7 +73,6 @@ def remove(route: Route, named: str, entries: Sequence[Entry]) -> None:
 
     def ask(login: Login) -> str:
         lines = [
-            f"prefix={shlex.quote(_top(named))}",
             REMOVE,
             *(f"remove {shlex.quote(each.path)}" for each in entries),
         ]
