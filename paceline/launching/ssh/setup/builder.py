@@ -42,7 +42,7 @@ SHOW_S = 3.0
 SHOWN_NAMES = 8
 
 BATCH_BYTES = 100_000_000
-"""So much is sent in one login, which is what a cut link can cost. A larger package travels alone."""
+"""So much is sent in one login, which is what an outage can cost. A larger package travels alone."""
 
 
 class Builder:

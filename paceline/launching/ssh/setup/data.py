@@ -48,7 +48,7 @@ RECEIVE = """
 rsync="$software/tools/rsync/rsync"
 [ -x "$rsync" ] || rsync=$(command -v rsync) || { answer lacking; exit; }
 mkdir -p "$sent" && chmod 700 "$sent" && cd "$sent" || exit
-# After a cut, the earlier rsync still waits. Once it has lost its turn, it ends, and saves its part of a file.
+# After an outage, the earlier rsync still waits. Once it has lost its turn, it ends, and saves its part of a file.
 turn=.paceline-turn
 own="$(uname -n) $$"
 if [ -f $turn ]; then pause=3; else pause=0; fi
@@ -253,7 +253,7 @@ class _Transfer:
                 self.messages = self.messages[-KEPT_OUTPUT_BYTES:] + line + b"\n"
                 continue
             position = self._completed_bytes + int(re.sub(rb"\D", b"", found[1]))
-            self._reached_bytes = max(self._reached_bytes, position)  # After a cut, rsync reads a file from its start.
+            self._reached_bytes = max(self._reached_bytes, position)  # A second try reads a file from its start.
             self._progress.reach(self._reached_bytes)
             if found[2]:
                 self.files += 1
