@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from hypothesis import settings
+from torch.nn.parallel import DistributedDataParallel
 
 from paceline.federated import partitions
 from paceline.launching.processes import fork_client
@@ -80,6 +81,12 @@ def _keep_fork_server() -> Iterator[None]:
     usual = {key: server for key, server in fork_client._cached.items() if key == fork_client._inherited()}
     yield
     fork_client._cached.update(usual | fork_client._cached)
+
+
+@pytest.fixture(autouse=True)
+def _forget_ddp_forward() -> None:
+    """DDP saves and restores a class attribute around each forward pass. Ranks in threads can leave it set."""
+    DistributedDataParallel._active_ddp_module = None
 
 
 @pytest.fixture(autouse=True)

@@ -44,10 +44,10 @@ def starts_a_process(source):
     return False
 
 
-def test_only_three_files_start_a_process():
-    """Use `Subprocess` or `run_tool` elsewhere. The other two fork, to share what they have imported."""
+def test_only_four_files_start_a_process():
+    """Use `Subprocess` or `run_tool` elsewhere. Two fork to share their imports, and one runs without paceline."""
     starters = [path for path in PACKAGE.rglob("*.py") if starts_a_process(path.read_bytes())]
-    assert sorted(path.name for path in starters) == ["child.py", "fork_server.py", "pool.py"]
+    assert sorted(path.name for path in starters) == ["child.py", "fork_server.py", "installer.py", "pool.py"]
 
 
 def shell(script, **options):
