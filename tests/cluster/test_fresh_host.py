@@ -47,7 +47,7 @@ def files_below(folder):
 # A bare host ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.timeout(1800)  # It packs and installs several GB.
+@pytest.mark.timeout(900)  # It packs and installs several GB.
 def test_one_command_trains_on_a_bare_host_and_the_next_installs_and_sends_nothing(tmp_path):
     script = (ROOT / "tests/support/trainer_script.py").read_text()
     script = script.replace("torch.randint(32, (32, 8))", 'torch.load("data/tokens.pt")')
