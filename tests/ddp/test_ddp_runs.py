@@ -65,6 +65,11 @@ def test_three_ranks_get_torchruns_results_and_no_seed(folder):
     assert "Its ranks sent each other" in output
 
 
+def test_the_lines_of_ranks_that_print_together_stay_whole(folder):
+    output = execute(folder, "paceline run --ddp --workers 2 -- python faults.py prints_together")
+    assert {"rank 0", "rank 1"} <= set(output.splitlines())
+
+
 def test_a_codec_changes_only_the_gradients_of_ddp_without_its_own_hook(folder):
     parts = "--parts ddp own_hook fsdp2 groups_and_objects"
     execute(folder, f"paceline run --ddp --workers 2 -- python train.py exact.pt {parts}")

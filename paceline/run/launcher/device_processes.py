@@ -66,7 +66,7 @@ class DeviceProcess(msgspec.Struct, frozen=True):
     def show_output(self, is_shown: bool) -> None:
         """Pass on or discard what the script prints. The machines of a worker all print the same."""
         if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(line_buffering=True)
+            sys.stdout.reconfigure(line_buffering=True, write_through=False)
         with open(os.devnull, "wb") as nowhere:
             os.dup2(self.stdout if is_shown else nowhere.fileno(), 1)
 

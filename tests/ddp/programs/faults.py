@@ -110,6 +110,16 @@ def starts_anew():
         dist.init_process_group()
 
 
+def prints_together():
+    class Late:
+        def __str__(self):
+            dist.barrier()  # Each rank's `print` has written its first word.
+            time.sleep(0.3)
+            return str(RANK)
+
+    print("rank", Late())
+
+
 def sum_at_exit():
     dist.all_reduce(total := torch.ones(1))
     print("at exit", total.item())

@@ -9,6 +9,7 @@ import contextlib
 import gc
 import importlib
 import importlib.util
+import io
 import itertools
 import os
 import sys
@@ -136,6 +137,10 @@ def _import_paceline(name: str) -> Any:
 
 def _start_rank(folder: str) -> None:
     """With `--ddp`, the program gets paceline's process group, and no seed or integration."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            # An unbuffered `print` writes word by word, so the lines of the ranks would mix.
+            stream.reconfigure(line_buffering=True, write_through=False)
     watcher = ImportWatcher()
     sys.meta_path.insert(0, watcher)
     watcher.after_import("torch", lambda _: _import_paceline("paceline.ddp.rank").prepare_rank())
