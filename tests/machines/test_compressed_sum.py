@@ -31,7 +31,7 @@ def take_gradients(total, leaves, is_applied=True):
     return gradients
 
 
-def train(size, codec, steps=1, guesses=(True,)):
+def train(size, codec, steps=1, guesses=(True,), hosts=()):
     """Return each rank's gradients in each step, and the network."""
 
     def script(mesh):
@@ -46,7 +46,7 @@ def train(size, codec, steps=1, guesses=(True,)):
             found.append(take_gradients(total, leaves))
         return found
 
-    network = Network(size)
+    network = Network(size, hosts)
     return network.run(script), network
 
 

@@ -6,13 +6,15 @@ import functools
 import pytest
 import torch
 from torch import nn
+from torch.utils import _pytree as pytree
 
 from paceline.errors import ScriptError
 from paceline.links.collectives import by_host
 from paceline.split.sharing.link_sum import LinkSum
 from paceline.split.sharing.messages import LinkChannel
 from paceline.sums.compression import Compression
-from tests.machines.test_compressed_sum import compressed_sum, take_gradients
+from tests.machines.test_compressed_sum import compressed_sum
+from tests.machines.test_compressed_sum import train as train_machines
 from tests.machines.test_many_machines import Network, backward, new_leaves
 
 LAYOUTS = ["aabb", "abab", "abbbb", "aaabb", "aabbcc", "aabc"]
@@ -46,25 +48,11 @@ def sum_by_host(hosts, passes=1):
     return list(map(add, zip(*host_terms, strict=True)))
 
 
-def train(hosts, codec="none", guesses=(True,), steps=1):
-    """Return each rank's gradients in each step, and the network."""
-
-    def script(mesh):
-        leaves = new_leaves()
-        total = compressed_sum(mesh, codec)
-        found = []
-        for _ in range(steps):
-            for is_last in guesses:
-                with total.collecting(leaves, is_last):
-                    backward(leaves, mesh.rank)
-            total.finish(len(guesses))
-            for leaf in leaves.values():
-                assert leaf.grad is None or leaf.grad.untyped_storage().nbytes() == leaf.nbytes
-            found.append(take_gradients(total, leaves))
-        return found
-
-    network = on_hosts(hosts)
-    return network.run(script), network
+def train(hosts, codec="none", **options):
+    found, network = train_machines(len(hosts), codec, hosts=list(hosts), **options)
+    for gradient in pytree.tree_leaves(found):
+        assert gradient is None or gradient.untyped_storage().nbytes() == gradient.nbytes
+    return found, network
 
 
 @pytest.mark.parametrize("guesses", [(False, False), (False, True), (True, False), (True, True)])

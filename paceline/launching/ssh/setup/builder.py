@@ -19,7 +19,7 @@ from paceline.errors import PacelineError, SaveError, VersionError
 from paceline.launching.project.rules import printable, shortened
 from paceline.launching.project.variables import is_secret
 from paceline.launching.project.versions import LIBRARIES
-from paceline.launching.ssh.failures import FULL_DISK_FIX
+from paceline.launching.ssh.failures import FULL_DISK, FULL_DISK_FIX
 from paceline.launching.ssh.login import SILENCE_S, Login
 from paceline.launching.ssh.messages import REPORT, Installed, Progress
 from paceline.launching.ssh.route import Route
@@ -105,6 +105,7 @@ class Builder:
             "has_secrets": bool(self._variables),
             "may_lack_index": False,
             "check": CHECK,
+            "full_disk": FULL_DISK,
             "full_disk_fix": FULL_DISK_FIX.format(host=self._host),
         }
 

@@ -50,7 +50,6 @@ PIP_FILES = ("/etc/xdg/pip/pip.conf", "/etc/pip.conf", "~/.pip/pip.conf", "~/.co
 OWN_INDEX = ("UV_DEFAULT_INDEX", "UV_INDEX_URL", "UV_FIND_LINKS", "UV_NO_INDEX")
 
 SHOWN = re.compile(r"\s*(Downloading|Downloaded|Prepared) ")
-FULL_DISK = re.compile("No space left on device|Disk quota exceeded")
 UNREACHABLE = re.compile("Request failed|Failed to (fetch|download)|error sending request|timeout")
 OF_ONE_PACKAGE = re.compile(
     "No solution found|incompatible with the current platform|Failed to parse|wheel is invalid|HTTP status client error"
@@ -122,6 +121,7 @@ class Installer:
         self._scratch = self._software / "scratch"
         self._request = request
         self._packages: dict[str, dict[str, Any]] = request["packages"]
+        self._full_disk = re.compile(request["full_disk"])
         self._show = show
         self._has_index = True
         variables = {**os.environ, **request["variables"]}
@@ -266,8 +266,8 @@ class Installer:
         problem = self._run_uv(*words)
         if not problem:
             return []
-        if not OF_ONE_PACKAGE.search(problem) or FULL_DISK.search(problem):
-            is_offline = UNREACHABLE.search(problem) and not FULL_DISK.search(problem)
+        if not OF_ONE_PACKAGE.search(problem) or self._full_disk.search(problem):
+            is_offline = UNREACHABLE.search(problem) and not self._full_disk.search(problem)
             raise NoIndex if is_offline else self._failure(problem)
         items = list(requirements.items())
         if len(items) == 1:
@@ -305,7 +305,7 @@ class Installer:
         return Failure("VersionError", what, fix)
 
     def _failure(self, problem: str) -> Failure:
-        if FULL_DISK.search(problem):
+        if self._full_disk.search(problem):
             return Failure("SaveError", f"the disk of {self._software} is full", self._request["full_disk_fix"])
         said = " ".join(line.strip() for line in problem[max(0, problem.find("error: ")) :].splitlines()[:4])
         return Failure("VersionError", f"uv has failed: {said}", "name an environment with --remote-python PATH")
@@ -335,7 +335,7 @@ class Installer:
     def _run_python(self, source: str) -> str:
         """Return the last line of its output if it fails, and otherwise ""."""
         code, output = self._run([str(self._python), "-P", "-c", source], IMPORT_S)
-        if FULL_DISK.search(output):
+        if self._full_disk.search(output):
             raise self._failure(output)
         return (output.strip().rpartition("\n")[2] or f"exit code {code}") if code else ""
 
