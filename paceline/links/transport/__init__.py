@@ -1,5 +1,8 @@
 """Authenticated messaging over Unix sockets, TCP, TLS and shared memory. Nothing is pickled."""
 
+from paceline.utils import posix as posix  # It raises on Windows, before any other import can fail.
+
+# isort: split
 from paceline.links.endpoints import WILDCARD_HOSTS, is_loopback
 from paceline.links.transport.address import bind, network_address, own_host
 from paceline.links.transport.advertised_address import as_reached, host_of, with_host
@@ -13,7 +16,6 @@ from paceline.links.transport.process_liveness import LivenessProbe, WorkProbe, 
 from paceline.links.transport.request import ask, await_reply, send_request
 from paceline.links.transport.shared_memory import Segment, aligned_offsets
 from paceline.links.transport.tls import Identity, identity_of, listener
-from paceline.utils import posix as posix  # It raises on Windows, before any other import can fail.
 
 __all__ = [
     "WILDCARD_HOSTS",
